@@ -2,8 +2,18 @@
 //!
 //! A member that did not answer is absent from the input. It may have acknowledged writes that all others lack, so the
 //! advice is always to get it back first.
+//!
+//! # Terms
+//!
+//! - A *history* is the line of data that began with one bootstrap or restore. Raft terms and indexes can be compared
+//!   only within one history.
+//! - A *holder* is a member whose data can be opened, and whose Raft log is not empty.
+//! - The *survivor* is the holder with the most complete Raft log. To *force* it is to start it with
+//!   `--force-new-cluster`, so that it continues alone.
 
 mod steps;
+
+use std::cmp::Reverse;
 
 use kuorum_member::history::Relation;
 use kuorum_member::member_state::{BackupEnd, BackupReach, DataSummary, MemberState, Phase};
@@ -21,7 +31,8 @@ pub enum Advice {
     BringBack { absent: Vec<String>, otherwise: Survivor },
     /// Every voter has answered. Take the [`steps`] that let the survivor continue alone.
     Force(Survivor),
-    /// The members have data of several histories. Only the operator knows which is wanted. This is the best of each.
+    /// The members have data of several histories. Only the operator knows which is wanted. These are the survivors,
+    /// one for each history.
     ChooseHistory(Vec<Survivor>),
     /// No member that answered can be forced. These have corrupt data, or data that records their removal.
     Salvage(Vec<String>),
@@ -34,6 +45,7 @@ pub enum Advice {
 pub struct Survivor {
     pub name: String,
     pub member: MemberId,
+    /// The term and the index of the last entry in its Raft log.
     pub last_term: u64,
     pub last_index: u64,
     pub revision: i64,
@@ -45,18 +57,19 @@ pub struct Survivor {
 /// The backups, compared with a survivor's Raft log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Comparison {
-    /// No member tells of any.
+    /// No member reports any backups.
     NoBackups,
     /// A member takes backups, and has not listed them.
     Unknown,
-    /// A member finds none in its target. That may be the directory below a mount point.
+    /// A member finds no backups in its target. That may be the directory below a mount point.
     EmptyTarget,
+    /// The backups have no write that the survivor lacks.
     NotAhead,
-    /// They have writes that the survivor lacks, so a restore loses less than forcing it.
+    /// The backups have writes that the survivor lacks, so a restore loses less than forcing it.
     Ahead(BackupEnd),
 }
 
-/// A member with data that opens.
+/// A member whose data can be opened, and whose Raft log is not empty.
 #[derive(Clone, Copy)]
 struct Holder<'a> {
     state: &'a MemberState,
@@ -64,145 +77,252 @@ struct Holder<'a> {
 }
 
 impl Holder<'_> {
+    /// Returns whether the member can take part in an election: it is not excluded, and reports no conflict.
     fn is_undisputed(self) -> bool {
         self.state.phase != Phase::Excluded && self.state.wait_report.is_none()
     }
 
+    /// Returns whether the member has found peers that have committed other entries than it has.
     fn has_forked(self) -> bool {
         self.state.wait_report.as_ref().is_some_and(|wait_report| wait_report.is_split_brain)
     }
+
+    /// Returns whether the member is a voter, according to its own member list.
+    fn is_voter(self) -> bool {
+        self.data.members.iter().any(|member| member.id == self.data.member && !member.is_learner)
+    }
+
+    /// Returns whether the data of `other`, of the same history, shows that this holder's data no longer counts.
+    fn is_superseded_by(self, other: Self) -> bool {
+        let own_history = &self.data.history;
+        let other_history = &other.data.history;
+        if own_history.relation(other_history) == Relation::Other {
+            return false;
+        }
+
+        // The member has lost its data and has bootstrapped again, while the other remembers its former directory.
+        let is_blank = self.data.last_term <= BOOTSTRAP_TERM.get() && own_history.directories.is_empty();
+        let had_data = other_history.directories.iter().any(|directory| directory.member == self.data.member);
+        let was_removed = other_history.removed.contains(&self.data.member);
+
+        (is_blank && had_data) || was_removed
+    }
+
+    /// Returns whether `other` may have writes that this holder lacks, even if this holder's Raft log ends later. That
+    /// is so if their histories differ, if this holder has removed the other, or if only one of them reports a fork.
+    fn is_apart_from(self, other: Self) -> bool {
+        let history = &self.data.history;
+
+        history.relation(&other.data.history) == Relation::Other
+            || history.removed.contains(&other.data.member)
+            || self.has_forked() != other.has_forked()
+    }
 }
 
-/// The order of `states` does not matter.
+/// Returns what an operator should do, given the states of all members that answered, in any order.
+///
+/// The survivor is chosen as follows.
+///
+/// 1. Only holders count. A holder is left out if another one shows that it was removed, or has lost its data.
+/// 2. The holder whose last Raft entry has the highest term wins, and then the one with the highest index. Raft elects
+///    a leader by the same rule, so the winner has every committed entry that any holder of its history has.
+/// 3. In a tie, a voter wins over a learner, and then the first name in the alphabet.
+///
+/// Logs of different histories can't be compared. Then each history has a survivor, and the operator must choose.
+///
+/// Forcing the survivor drops all other members. So it is advised at once only if every voter has answered, and too few
+/// of them have usable data for a quorum.
 pub fn advise(states: &[MemberState]) -> Advice {
-    let mut states = Vec::from_iter(states);
-    states.sort_by_key(|state| state.name.clone());
+    // Sorting makes the advice independent of the order of the answers.
+    let mut states: Vec<&MemberState> = states.iter().collect();
+    states.sort_by(|one, other| one.name.cmp(&other.name));
+
     if let Some(running) = states.iter().find(|state| state.phase == Phase::Running) {
         return Advice::HasQuorum(running.name.clone());
     }
-    let in_phase =
-        |phase| Vec::from_iter(states.iter().filter(|state| state.phase == phase).map(|state| state.name.clone()));
-    let (corrupt, holders) = (in_phase(Phase::Corrupt), holders(&states));
-    let survivor = |Holder { state, data }: Holder<'_>| Survivor {
-        name: state.name.clone(),
-        member: data.member,
-        last_term: data.last_term,
-        last_index: data.last_index,
-        revision: data.revision,
-        corrupt: corrupt.clone(),
-        backups: compare_backups(data, &holders),
-    };
-    let best = match best_of_each_history(&holders)[..] {
-        [best] => best,
-        [] if !in_phase(Phase::Starting).is_empty() => return Advice::Wait(in_phase(Phase::Starting)),
-        [] => {
-            let removed = states.iter().filter(|state| knows_removal(state)).map(|state| state.name.clone());
-            let names = Vec::from_iter(corrupt.iter().cloned().chain(removed));
-            return if names.is_empty() { Advice::Restore } else { Advice::Salvage(names) };
+
+    let holders = ranked_holders(&states);
+    match best_of_each_history(&holders).as_slice() {
+        [] => advise_without_survivor(&states),
+        [best] => advise_with_survivor(*best, &holders, &states),
+        several => {
+            let survivors = several.iter().map(|best| describe_survivor(*best, &holders, &states));
+            Advice::ChooseHistory(survivors.collect())
         }
-        ref several => return Advice::ChooseHistory(several.iter().copied().map(survivor).collect()),
-    };
-    let voters = Vec::from_iter(best.data.members.iter().filter(|member| !member.is_learner));
-    let (mut able, mut absent) = (Vec::new(), Vec::new());
+    }
+}
+
+/// Returns the advice for a cluster in which no member that answered can be forced.
+fn advise_without_survivor(states: &[&MemberState]) -> Advice {
+    // A member that is starting may still report data.
+    let starting = names_in_phase(states, Phase::Starting);
+    if !starting.is_empty() {
+        return Advice::Wait(starting);
+    }
+
+    // The data of a corrupt or a removed member may be newer than the backups.
+    let mut salvageable = names_in_phase(states, Phase::Corrupt);
+    for state in states {
+        if knows_own_removal(state) {
+            salvageable.push(state.name.clone());
+        }
+    }
+    if salvageable.is_empty() {
+        return Advice::Restore;
+    }
+    Advice::Salvage(salvageable)
+}
+
+/// Returns the advice for a cluster of one history, whose survivor is `best`. The survivor's member list says who the
+/// voters are.
+fn advise_with_survivor(best: Holder<'_>, holders: &[Holder<'_>], states: &[&MemberState]) -> Advice {
+    let voters: Vec<&Member> = best.data.members.iter().filter(|member| !member.is_learner).collect();
+
+    // A voter that still opens its data is in both lists: it may soon vote, and its Raft log is not known yet.
+    let mut may_vote = Vec::new();
+    let mut absent = Vec::new();
     for voter in &voters {
         let state = states.iter().find(|state| state.is_of(voter));
         let is_opening = state.is_some_and(|state| state.phase == Phase::Starting && state.data.is_none());
-        if is_opening || holders.iter().any(|holder| holder.data.member == voter.id && holder.is_undisputed()) {
-            able.push(label(voter));
+        let has_usable_data = holders.iter().any(|holder| holder.data.member == voter.id && holder.is_undisputed());
+
+        if is_opening || has_usable_data {
+            may_vote.push(label(voter));
         }
         if is_opening || state.is_none() {
             absent.push(label(voter));
         }
     }
-    able.sort();
+    may_vote.sort();
     absent.sort();
-    match absent.is_empty() {
-        _ if able.len() > voters.len() / 2 => Advice::Wait(able),
-        true => Advice::Force(survivor(best)),
-        false => Advice::BringBack { absent, otherwise: survivor(best) },
+
+    let quorum = voters.len() / 2 + 1;
+    if may_vote.len() >= quorum {
+        return Advice::Wait(may_vote);
+    }
+
+    let survivor = describe_survivor(best, holders, states);
+    if absent.is_empty() {
+        return Advice::Force(survivor);
+    }
+    Advice::BringBack { absent, otherwise: survivor }
+}
+
+/// Describes `best` as a survivor, with the corrupt members and the backups that may have later writes.
+fn describe_survivor(best: Holder<'_>, holders: &[Holder<'_>], states: &[&MemberState]) -> Survivor {
+    Survivor {
+        name: best.state.name.clone(),
+        member: best.data.member,
+        last_term: best.data.last_term,
+        last_index: best.data.last_index,
+        revision: best.data.revision,
+        corrupt: names_in_phase(states, Phase::Corrupt),
+        backups: compare_backups(best.data, holders),
     }
 }
 
-/// Members may have a target each, so all of the survivor's history count. Its store may lag behind its log, so the
-/// index decides.
+/// Returns the names of the members that are in this phase.
+fn names_in_phase(states: &[&MemberState], phase: Phase) -> Vec<String> {
+    states.iter().filter(|state| state.phase == phase).map(|state| state.name.clone()).collect()
+}
+
+/// Compares the newest backup with the survivor's data. Each member may have a backup target of its own, so the backups
+/// of all holders of the survivor's history count.
 fn compare_backups(survivor: &DataSummary, holders: &[Holder<'_>]) -> Comparison {
-    let related = holders.iter().filter(|holder| holder.data.history.relation(&survivor.history) != Relation::Other);
-    let has_empty_target = related.clone().any(|holder| holder.state.has_empty_target);
-    let told = Vec::from_iter(related.filter_map(|holder| holder.state.backup_reach()));
-    let ends = told.iter().filter_map(|reach| match reach {
-        BackupReach::Until(end) => Some(end),
-        BackupReach::Unknown => None,
-    });
-    match ends.max_by_key(|end| end.index) {
-        Some(end) if end.index > survivor.last_index && end.revision > survivor.revision => {
-            Comparison::Ahead(end.clone())
+    let mut ends = Vec::new();
+    let mut has_unlisted_target = false;
+    let mut has_empty_target = false;
+    for holder in holders {
+        if holder.data.history.relation(&survivor.history) == Relation::Other {
+            continue;
         }
-        _ if told.contains(&BackupReach::Unknown) => Comparison::Unknown,
-        _ if has_empty_target => Comparison::EmptyTarget,
-        Some(_) => Comparison::NotAhead,
-        None => Comparison::NoBackups,
+        has_empty_target |= holder.state.has_empty_target;
+        match holder.state.backup_reach() {
+            Some(BackupReach::Until(end)) => ends.push(end),
+            Some(BackupReach::Unknown) => has_unlisted_target = true,
+            None => {}
+        }
+    }
+
+    // The survivor's store may lag behind its Raft log, so a higher revision alone does not show later writes.
+    let newest = ends.iter().max_by_key(|end| end.index);
+    if let Some(end) = newest
+        && end.index > survivor.last_index
+        && end.revision > survivor.revision
+    {
+        return Comparison::Ahead(end.clone());
+    }
+
+    if has_unlisted_target {
+        Comparison::Unknown
+    } else if has_empty_target {
+        Comparison::EmptyTarget
+    } else if newest.is_some() {
+        Comparison::NotAhead
+    } else {
+        Comparison::NoBackups
     }
 }
 
-/// Whether two members have data that can never be merged: of two histories, or of a forced cluster and a majority that
-/// goes on.
+/// Returns whether two members have data that can never be merged. Either their histories differ, or one was forced
+/// away from the other and both have a quorum. Returns false if either has no data.
 pub fn are_split(one: &MemberState, other: &MemberState) -> bool {
-    let (Some(own), Some(theirs)) = (&one.data, &other.data) else { return false };
-    let is_forced =
-        own.history.has_forced_out_more(&theirs.history) || theirs.history.has_forced_out_more(&own.history);
-    own.history.relation(&theirs.history) == Relation::Other
-        || (is_forced && one.phase == Phase::Running && other.phase == Phase::Running)
+    let Some(one_data) = &one.data else { return false };
+    let Some(other_data) = &other.data else { return false };
+    if one_data.history.relation(&other_data.history) == Relation::Other {
+        return true;
+    }
+
+    let were_forced_apart = one_data.history.has_forced_out_more(&other_data.history)
+        || other_data.history.has_forced_out_more(&one_data.history);
+    let do_both_serve = one.phase == Phase::Running && other.phase == Phase::Running;
+    were_forced_apart && do_both_serve
 }
 
-/// A member's name, or its id if it has never started.
+/// Returns a member's name, or its id if it has never started and so has no name.
 pub fn label(member: &Member) -> String {
     if member.name.is_empty() { member.id.to_string() } else { member.name.clone() }
 }
 
-/// Such a member is refused `--force-new-cluster`.
-fn knows_removal(state: &MemberState) -> bool {
+/// Returns whether the member's own data records its removal. Such a member refuses `--force-new-cluster`.
+fn knows_own_removal(state: &MemberState) -> bool {
     state.data.as_ref().is_some_and(|data| data.history.removed.contains(&data.member))
 }
 
-/// The members whose data counts, the best first.
-fn holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
-    let opens = states.iter().copied().filter(|state| !matches!(state.phase, Phase::NoData | Phase::Corrupt));
-    // A member that has just joined has an empty log.
-    let holder =
-        |state: &'a MemberState| Some(Holder { state, data: state.data.as_ref().filter(|data| data.last_index > 0)? });
-    let all = Vec::from_iter(opens.filter_map(holder));
-    let is_superseded = |own: &DataSummary, other: &DataSummary| {
-        // It has lost its data, and has begun again under its old id.
-        let is_blank = own.last_term <= BOOTSTRAP_TERM.get()
-            && own.history.directories.is_empty()
-            && other.history.directories.iter().any(|directory| directory.member == own.member);
-        own.history.relation(&other.history) != Relation::Other
-            && (is_blank || other.history.removed.contains(&own.member))
-    };
-    let mut holders = all.clone();
-    holders.retain(|own| !all.iter().any(|other| is_superseded(own.data, other.data)));
-    // Two members that were both forced have removed each other.
-    if holders.is_empty() {
-        holders = all;
-        holders.retain(|holder| !knows_removal(holder.state));
+/// Returns the holders that may become a survivor. The one with the most complete Raft log comes first.
+fn ranked_holders<'a>(states: &[&'a MemberState]) -> Vec<Holder<'a>> {
+    let mut all = Vec::new();
+    for state in states {
+        if matches!(state.phase, Phase::NoData | Phase::Corrupt) {
+            continue;
+        }
+        // A member that has just joined has an empty log.
+        if let Some(data) = &state.data
+            && data.last_index > 0
+        {
+            all.push(Holder { state, data });
+        }
     }
-    holders.sort_by_key(|Holder { data, .. }| {
-        let is_voter = data.members.iter().any(|member| member.id == data.member && !member.is_learner);
-        std::cmp::Reverse((data.last_term, data.last_index, is_voter))
-    });
+
+    let mut holders = all.clone();
+    holders.retain(|holder| !all.iter().any(|other| holder.is_superseded_by(*other)));
+    if holders.is_empty() {
+        // Two members that were both forced have removed each other. Then both count.
+        holders = all;
+        holders.retain(|holder| !knows_own_removal(holder.state));
+    }
+
+    // The sort is stable, so equal holders keep the order of `states`.
+    holders.sort_by_key(|holder| Reverse((holder.data.last_term, holder.data.last_index, holder.is_voter())));
     holders
 }
 
+/// Returns the best holder of each history. `holders` must be ranked, with the best first.
 fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
     let mut best: Vec<Holder<'a>> = Vec::new();
     for holder in holders {
-        let is_apart = |other: &Holder<'_>| {
-            let history = &other.data.history;
-            history.relation(&holder.data.history) == Relation::Other
-                || history.removed.contains(&holder.data.member)
-                || other.has_forked() != holder.has_forked()
-        };
-        if best.iter().all(is_apart) {
+        let is_first_of_its_history = best.iter().all(|better| better.is_apart_from(*holder));
+        if is_first_of_its_history {
             best.push(*holder);
         }
     }
@@ -341,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_and_blank_members_are_no_survivors() {
+    fn removed_and_blank_members_are_not_survivors() {
         let forced = changed(holder(1, 2, 3, 5), |history| history.removed = vec![MemberId(3)]);
         assert_eq!(check(&[forced, waiting(2, Phase::NoData), holder(3, 3, 9, 9)]), "force n1, salvage []");
         let blank = changed(holder(2, 3, 1, 3), |history| history.directories.clear());
@@ -371,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_an_empty_log_is_no_survivor() {
+    fn a_member_with_an_empty_log_is_not_a_survivor() {
         let states = [holder(1, 3, 0, 0), waiting(2, Phase::Corrupt), waiting(3, Phase::Corrupt)];
         assert_eq!(advise(&states), Advice::Salvage(vec!["n2".to_owned(), "n3".to_owned()]));
     }

@@ -1,5 +1,6 @@
 //! The errors that decide what a start does next.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
@@ -19,9 +20,9 @@ impl fmt::Display for CorruptionError {
     }
 }
 
-impl std::error::Error for CorruptionError {}
+impl Error for CorruptionError {}
 
-/// The cluster has removed this member. That ends a start, and is no failure of the process.
+/// The cluster has removed this member. That ends a start, and is not a failure of the process.
 #[derive(Debug)]
 pub struct Removed(pub String);
 
@@ -31,7 +32,7 @@ impl fmt::Display for Removed {
     }
 }
 
-impl std::error::Error for Removed {}
+impl Error for Removed {}
 
 /// A failed operation on a file of the data directory.
 #[derive(Debug)]
@@ -46,7 +47,7 @@ impl fmt::Display for FileError {
     }
 }
 
-impl std::error::Error for FileError {}
+impl Error for FileError {}
 
 impl From<FileError> for io::Error {
     fn from(error: FileError) -> Self {
@@ -54,22 +55,34 @@ impl From<FileError> for io::Error {
     }
 }
 
-/// Makes the argument of `map_err` for an operation on `path`.
+/// Returns a function for `map_err` that adds `path` to an I/O error.
 pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> FileError + '_ {
     move |cause| FileError { path: path.to_owned(), cause }
 }
 
-/// The fault of the data that an error shows. `None` if the data may be intact, as after an error in the flags.
+/// Returns the fault of the stored data that an error or one of its causes shows. Returns `None` if the error says
+/// nothing about the data, as with an error in the flags.
 pub(crate) fn fault_of(error: &anyhow::Error) -> Option<Fault> {
-    let is_unreadable = error.chain().any(|cause| {
-        cause.downcast_ref().is_some_and(LogError::is_unreadable)
-            || cause.downcast_ref().is_some_and(StorageError::is_unreadable)
-            || cause.downcast_ref().is_some_and(|file: &FileError| files::is_unreadable(&file.cause))
-    });
-    let is_corrupt = error.chain().any(|cause| {
-        cause.is::<CorruptionError>()
-            || cause.downcast_ref().is_some_and(LogError::is_corruption)
-            || cause.downcast_ref().is_some_and(StorageError::is_corruption)
-    });
-    if is_unreadable { Some(Fault::ReadError) } else { is_corrupt.then_some(Fault::Corruption) }
+    // A read error comes first, since the data behind it may be intact.
+    if error.chain().any(is_read_error) {
+        return Some(Fault::ReadError);
+    }
+    if error.chain().any(is_corruption) {
+        return Some(Fault::Corruption);
+    }
+    None
+}
+
+/// Returns whether this error says that the disk failed to read the WAL, the store or another file.
+fn is_read_error(cause: &(dyn Error + 'static)) -> bool {
+    cause.downcast_ref().is_some_and(LogError::is_unreadable)
+        || cause.downcast_ref().is_some_and(StorageError::is_unreadable)
+        || cause.downcast_ref().is_some_and(|file: &FileError| files::is_unreadable(&file.cause))
+}
+
+/// Returns whether this error says that stored data differs from what was written.
+fn is_corruption(cause: &(dyn Error + 'static)) -> bool {
+    cause.is::<CorruptionError>()
+        || cause.downcast_ref().is_some_and(LogError::is_corruption)
+        || cause.downcast_ref().is_some_and(StorageError::is_corruption)
 }

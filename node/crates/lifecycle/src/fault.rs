@@ -1,4 +1,4 @@
-//! Tells a lasting failure of a read from one that may pass. Only a lasting one justifies a step that can't be undone.
+//! Distinguishes a lasting read failure from a temporary one. Only a lasting one justifies a step that can't be undone.
 
 use kuorum_store::storage::StorageError;
 
@@ -15,11 +15,12 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Classifies the error of a failed read from the store. Whatever is not a read error counts as corruption.
     pub fn of(error: &StorageError) -> Self {
         if error.is_unreadable() { Self::ReadError } else { Self::Corruption }
     }
 
-    /// Whether to stop hoping for the data, after all reads of it have failed for this long.
+    /// Returns whether the data counts as lost, after all reads of it have failed for `failing_ms`.
     pub fn is_lasting(self, failing_ms: u64) -> bool {
         match self {
             Self::Corruption => true,

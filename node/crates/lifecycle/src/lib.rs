@@ -10,8 +10,8 @@
 //! - [`review`] compares data that was set aside with the cluster's, and [`disposal`] decides whether it may go.
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
-//! - [`membership`] and [`second_cluster`] notice that a running member's peers dispute its place. [`dropped`] decides
-//!   whether it then serves on.
+//! - [`membership`] and [`second_cluster`] notice that a running member's peers dispute its membership. [`dropped`]
+//!   decides whether it then continues to serve.
 //! - [`advice`] says what to do without a quorum, from the states that the members report.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.

@@ -25,15 +25,22 @@ pub fn open_wal(
     mark: Option<&SnapshotMark>,
 ) -> Result<(Log, Recovered), LogError> {
     let (mut log, recovered) = Log::open(Arc::clone(disk), options)?;
-    let Some(mark) = mark.filter(|mark| mark.index > recovered.snapshot.index) else { return Ok((log, recovered)) };
+    let Some(mark) = mark else { return Ok((log, recovered)) };
+    if mark.index <= recovered.snapshot.index {
+        return Ok((log, recovered));
+    }
+
     // The process ended after it installed the snapshot, and before the WAL recorded that.
     log.restart_at(mark, None)?;
     drop(log);
-    let (log, again) = Log::open(Arc::clone(disk), options)?;
-    Ok((log, Recovered { torn_tail: recovered.torn_tail, ..again }))
+
+    // The first opening has repaired any torn tail, so only its result reports one.
+    let (log, reopened) = Log::open(Arc::clone(disk), options)?;
+    Ok((log, Recovered { torn_tail: recovered.torn_tail, ..reopened }))
 }
 
-/// Writes the first entries of a new cluster, which add the founding members.
+/// Writes the first entries of a new cluster, which add the initial members. Returns them, and the hard state that
+/// commits them.
 pub fn bootstrap_wal(log: &mut Log, initial_members: &[Member]) -> Result<(Vec<LogEntry>, HardState), LogError> {
     let entries = bootstrap_entries(initial_members);
     let hard_state = HardState { term: BOOTSTRAP_TERM, vote: 0, commit: Index::new(entries.len() as u64) };
@@ -41,8 +48,8 @@ pub fn bootstrap_wal(log: &mut Log, initial_members: &[Member]) -> Result<(Vec<L
     Ok((entries, hard_state))
 }
 
-/// Writes a store's first records: its ids and the members. Durable when this returns, since a store without ids would
-/// be accepted next to any WAL.
+/// Writes a store's first records: its ids and the members. They are durable when this returns, since a store without
+/// ids would be accepted next to any WAL.
 pub fn bootstrap_store(
     store: &Store,
     writer: &mut StoreWriter,
@@ -55,17 +62,24 @@ pub fn bootstrap_store(
         writer.sys_put(name, record);
     }
     writer.sys_put(cluster::IDENTITY_KEY, identity.to_record());
+
     writer.commit(applied)?;
     store.persist()?;
     Ok(members)
 }
 
+/// Reads the member list from the store, with the members' versions and the cluster's feature level.
+///
+/// # Errors
+/// If the store can't be read, or one of these records is missing or invalid.
 pub fn members(store: &Store) -> Result<Members> {
     let level = Level::of_store(store)?;
+
     let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members = Members::from_records(&record, removed.as_deref())
         .context("the store's member list can't be read; restore it")?;
+
     let versions = store.sys_get(cluster::VERSIONS_KEY)?;
     members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
     members.set_level(level);
@@ -75,11 +89,18 @@ pub fn members(store: &Store) -> Result<Members> {
 /// Makes an applier with the store's state, for a process that applies entries without serving. Also returns its
 /// members.
 pub fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Result<(Applier, Members)> {
-    let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
-    let (auth, members) = (Auth::default(), members(store)?);
+    let members = members(store)?;
+
+    let leases = Leases::new(ttl_seconds_min);
+    let alarms = Alarms::default();
+    let registry = PluginRegistry::default();
     apply::recover(store, &leases, &alarms, &registry)?;
+
+    let auth = Auth::default();
     apply::auth::recover(store, &auth)?;
-    Ok((Applier::new(writer, leases, alarms, members.clone(), registry).with_auth(&auth, None), members))
+
+    let applier = Applier::new(writer, leases, alarms, members.clone(), registry).with_auth(&auth, None);
+    Ok((applier, members))
 }
 
 /// Builds the Raft driver from a recovered WAL.
@@ -87,5 +108,6 @@ pub fn applier(store: &Store, writer: StoreWriter, ttl_seconds_min: i64) -> Resu
 /// # Errors
 /// If the WAL and the store contradict each other.
 pub fn driver(recovered: Recovered, members: &Members, options: DriverOptions) -> Result<RaftDriver> {
-    RaftDriver::new(MemoryLog::recovered(recovered, members, options.applied), options)
+    let log = MemoryLog::recovered(recovered, members, options.applied);
+    RaftDriver::new(log, options)
 }

@@ -1,8 +1,12 @@
-//! Brings a member from whatever its directory holds to open data: looks, asks [`plan`], executes the answer, and
-//! repeats.
+//! Starts a member, whatever its data directory holds.
+//!
+//! A start is a loop: inspect the directory, poll the peers, ask [`plan`] for the next step, and execute that step. It
+//! ends with open data, or with an error. [`plan`] defines the terms.
 //!
 //! The waits here have no timeout, since a restart would only wait again.
 
+mod execution;
+mod first_data;
 mod forced;
 mod inspection;
 mod requested;
@@ -11,57 +15,50 @@ mod startup_responder;
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use kuorum_backup::restore_input;
 use kuorum_base::clock::Stopwatch;
-use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_base::warn;
+use kuorum_config::{Config, Options};
 use kuorum_member::flags;
 use kuorum_member::high_water::HighWater;
 use kuorum_member::member_state::{Phase, SharedMemberState};
-use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_store::mvcc::MvccLimits;
 
-use self::forced::ForceRefused;
 use self::inspection::Inspection;
 pub use self::inspection::{Opened, exit_if_opening, mark_if_corrupt};
 pub use self::requested::run_if_requested;
 pub use self::startup_responder::StartupResponder;
-use crate::dir::{self, FirstStart, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
-use crate::dropped::Dropped;
-use crate::error::Removed;
-use crate::peers::{QUICK_TIMEOUT, joining, poll};
-use crate::plan::{
-    self, Backups, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation, WaitReason, high_water_of,
-};
-use crate::restore::{AutomaticBump, FirstRestore, Restored};
-use crate::running::{reconcile, standby};
-use crate::wait_log::{WaitLog, log_cluster_mismatch};
-use crate::{force, open, rebuild, restore, review};
+use crate::dir::{FirstStart, MemberDir, known_peers};
+use crate::peers::{QUICK_TIMEOUT, poll};
+use crate::plan::{self, Backups, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation};
+use crate::restore::{self, Restored};
+use crate::review;
+use crate::running::reconcile;
+use crate::wait_log::WaitLog;
 
 /// How long a member that waits anyway gives its peers to answer.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a start waits for the standby in another site. One that is down must not keep the voters from serving.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause before unreadable data is read again.
-const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a look at the backup target, or at the free space, is good for.
+/// The pause before a failed read or write of the data directory is tried again.
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a listing of the backup target is reused.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a founder still answers. The others would otherwise wait for the end of its restore.
-const BOOTSTRAP_LINGER: Duration = Duration::from_millis(750);
 
+/// What a start needs from the server.
 pub struct StartParts<'a> {
     pub config: &'a Config,
     pub options: &'a Options,
     pub limits: MvccLimits,
     pub state: &'a SharedMemberState,
-    /// Looks at the backup target: for a founding, or for a restore that has this result.
+    /// Lists the backup target. With `None` it looks for backups of the cluster that the flags would bootstrap. With
+    /// the result of a restore, it looks for backups that are newer than that result.
     pub survey_backups: &'a dyn Fn(Option<Restored>) -> Backups,
-    /// The highest revision of any cluster in the backup target. 0 if there is none.
+    /// Returns the highest revision of any cluster in the backup target, or 0 if the target has no backups.
     pub highest_backed_up: &'a dyn Fn() -> i64,
     pub download: &'a restore::Download<'a>,
-    /// Runs the work, and meanwhile answers on this member's URLs as the signpost says.
+    /// Runs the work, and meanwhile answers on this member's URLs as the startup responder says.
     pub while_unavailable: &'a WhileUnavailable<'a>,
 }
 
@@ -69,16 +66,19 @@ pub type WhileUnavailable<'a> = dyn Fn(&StartupResponder, &mut dyn FnMut()) -> s
 
 /// The outcome of one plan.
 enum Step {
+    /// The data is open, and the member can serve it.
     Done(Box<Opened>),
     /// The directory has changed.
     Acted,
+    /// The member must wait for its peers, its disk or an operator.
     Waited,
 }
 
-/// Opens the data directory, after whatever it takes to get usable data. A failed first start leaves nothing behind.
+/// Opens the data directory, after any bootstrap, restore, rebuild or wait that is needed to get usable data. A failed
+/// first start leaves nothing behind.
 ///
 /// # Errors
-/// One sentence that says what prevents the start, and what to do.
+/// If the member can't start. The error says why, and what to do.
 pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
     let startup_responder = StartupResponder::new(parts.config);
     let mut start = Start {
@@ -91,57 +91,68 @@ pub fn run(parts: &StartParts<'_>) -> Result<Opened> {
         earlier_peers: None,
         backups: None,
         stale_restore: None,
-        probing: None,
+        probing_since: None,
         log: WaitLog::default(),
     };
-    let opened = start.run();
-    if let (Err(_), Some(first)) = (&opened, start.first_start.take()) {
+    let outcome = start.run();
+
+    if outcome.is_err()
+        && let Some(first_start) = start.first_start.take()
+    {
+        // The last inspection may still hold the lock of the directory.
         drop(start);
         let dir = MemberDir::of(parts.config);
         if let Ok(_lock) = dir.lock(Duration::ZERO) {
-            dir.discard_first_start(&first);
+            dir.discard_first_start(&first_start);
         }
     }
-    opened
+    outcome
 }
 
+/// The state of a start between two plans.
 struct Start<'a> {
     parts: &'a StartParts<'a>,
     startup_responder: &'a StartupResponder,
-    /// The last look at the directory, unless it has to be repeated.
+    /// The last inspection of the directory. `None` if it has to be repeated.
     inspection: Option<Inspection>,
+    /// What this start has created, and removes again if it fails. `None` if the directory was in use before.
     first_start: Option<FirstStart>,
+    /// Whether this start has given the member its first data, by a bootstrap, a join or a restore.
     has_made_data: bool,
     has_logged_mismatch: bool,
+    /// The answers to the previous poll.
     earlier_peers: Option<Vec<Peer>>,
     backups: Option<SurveyedBackups>,
     /// The result of a restore that was undone, since it was behind the backups.
     stale_restore: Option<Restored>,
     /// Since when a forced start has looked for a quorum of the others.
-    probing: Option<Stopwatch>,
+    probing_since: Option<Stopwatch>,
     log: WaitLog,
 }
 
-/// The result of the last look at the backup target.
+/// The result of the last listing of the backup target.
 struct SurveyedBackups {
     backups: Backups,
     since: Stopwatch,
 }
 
 impl Start<'_> {
+    /// Executes plans until the data is open, or until one of them fails.
     fn run(&mut self) -> Result<Opened> {
         let dir = MemberDir::of(self.parts.config);
         self.first_start = dir.make_for_first_start()?;
         // The inspection reports a directory that can't be read.
         review::publish(&dir, self.parts.state).ok();
+
         loop {
-            // Members with --auto-join poll each other, so one without usable data answers from the outset.
             let inspection = self.inspect()?;
-            let is_polled = self.parts.options.auto_join && inspection.opened.is_none();
+            // Members with --auto-join poll each other, so one without usable data must answer from the first step on.
+            let is_polled_by_peers = self.parts.options.auto_join && inspection.opened.is_none();
             self.inspection = Some(inspection);
-            let mut step = if is_polled { Step::Waited } else { self.step()? };
+
+            let mut step = if is_polled_by_peers { Step::Waited } else { self.step()? };
             if matches!(step, Step::Waited) {
-                step = self.wait()?;
+                step = self.step_until_progress()?;
             }
             if let Step::Done(opened) = step {
                 return Ok(*opened);
@@ -149,10 +160,14 @@ impl Start<'_> {
         }
     }
 
-    /// Repeats plans until one does something. Meanwhile the member tells its state to those who ask.
-    fn wait(&mut self) -> Result<Step> {
-        let (parts, startup_responder, mut step) = (self.parts, self.startup_responder, Ok(Step::Waited));
-        (parts.while_unavailable)(startup_responder, &mut || {
+    /// Repeats steps until one does more than wait, and returns its outcome. Meanwhile the startup responder reports
+    /// the member's state to those who ask.
+    fn step_until_progress(&mut self) -> Result<Step> {
+        let while_unavailable = self.parts.while_unavailable;
+        let startup_responder = self.startup_responder;
+
+        let mut step = Ok(Step::Waited);
+        while_unavailable(startup_responder, &mut || {
             while matches!(step, Ok(Step::Waited)) {
                 step = self.step();
             }
@@ -160,283 +175,148 @@ impl Start<'_> {
         step
     }
 
-    /// The last look at the directory if it still holds, or else a new one.
+    /// Returns the last inspection of the directory if it is still current. Otherwise inspects the directory again, and
+    /// publishes the result.
     fn inspect(&mut self) -> Result<Inspection> {
-        let earlier = match self.inspection.take() {
+        let earlier_directory = match self.inspection.take() {
             Some(inspection) if inspection.is_current() => return Ok(inspection),
-            earlier => earlier.map(|inspection| inspection.directory),
+            // The rest of the outdated inspection is dropped here, which closes its data.
+            Some(outdated) => Some(outdated.directory),
+            None => None,
         };
-        let inspection = Inspection::new(self.parts, earlier.as_ref())?;
-        if !matches!(inspection.directory, Directory::Empty { .. }) && !self.has_made_data {
-            // A volume was mounted meanwhile.
+        let inspection = Inspection::new(self.parts, earlier_directory.as_ref())?;
+
+        let is_empty = matches!(inspection.directory, Directory::Empty { .. });
+        if !is_empty && !self.has_made_data {
+            // The data is not from this start, so a failure must not remove it. A volume may have been mounted.
             self.first_start = None;
         }
-        self.startup_responder.describe(&inspection.directory);
-        let (phase, is_intact) = (
-            waiting_phase(&inspection.directory),
-            matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_)),
-        );
-        let dir = MemberDir::of(&inspection.config);
-        let own_revision = inspection.summary.as_ref().map_or(0, |data| data.revision);
-        let high_water = dir.high_water().merge(HighWater { revision: own_revision, generation: 0 });
-        self.parts.state.update(|state| {
-            state.data.clone_from(&inspection.summary);
-            state.high_water = high_water;
-            state.has_leftover_force = matches!(inspection.force_flag, ForceFlag::Used | ForceFlag::Spent);
-            state.force_flag_file = state.has_leftover_force.then(|| dir.force_flag_file());
-            // Without a quorum, the first request to the peers already takes seconds.
-            if !is_intact && state.phase != phase {
-                (state.phase, state.wait_report) = (phase, None);
-            }
-        });
+
+        self.publish(&inspection);
         Ok(inspection)
     }
 
+    /// Makes the result of an inspection visible to the peers and to `kuorum status`.
+    fn publish(&self, inspection: &Inspection) {
+        self.startup_responder.describe(&inspection.directory);
+
+        let dir = MemberDir::of(&inspection.config);
+        let own_revision = inspection.summary.as_ref().map_or(0, |data| data.revision);
+        let high_water = dir.high_water().merge(HighWater { revision: own_revision, generation: 0 });
+        let has_leftover_force = matches!(inspection.force_flag, ForceFlag::Used | ForceFlag::Spent);
+        let is_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
+        let phase = waiting_phase(&inspection.directory);
+
+        self.parts.state.update(|state| {
+            state.data.clone_from(&inspection.summary);
+            state.high_water = high_water;
+            state.has_leftover_force = has_leftover_force;
+            state.force_flag_file = has_leftover_force.then(|| dir.force_flag_file());
+
+            // The phase is set before the first plan: without a quorum, one request to the peers takes seconds.
+            if !is_intact && state.phase != phase {
+                state.phase = phase;
+                state.wait_report = None;
+            }
+        });
+    }
+
+    /// Does one round of the start: inspects the directory, polls the peers, and executes the plan for what it found.
     fn step(&mut self) -> Result<Step> {
         let mut inspection = self.inspect()?;
-        let (config, directory) = (&inspection.config, &inspection.directory);
+        let config = &inspection.config;
         let flags = flags_of(config, self.parts.options);
-        // Only the lookup of host names is too slow to repeat.
-        if matches!(directory, Directory::Empty { .. }) && (!inspection.is_checked || config.cluster.unfit.is_some()) {
+
+        // The check looks up host names, which is too slow for every round. It is repeated only for unfit flags.
+        let is_empty = matches!(inspection.directory, Directory::Empty { .. });
+        if is_empty && (!inspection.are_flags_checked || config.cluster.unfit.is_some()) {
             flags::check_can_bootstrap(config)?;
         }
-        let is_waiting = flags.joins_by_itself() && inspection.opened.is_none();
-        let mut peers = match plan::needs_peers(directory, &flags) {
-            true => poll::poll(config, if is_waiting { POLL_TIMEOUT } else { QUICK_TIMEOUT })?,
-            false => Vec::new(),
-        };
-        ask_other_site(&inspection, &mut peers)?;
-        let is_surveyed =
-            plan::needs_backups(directory, &flags, &peers) && flags.restores == self.stale_restore.is_some();
-        let backups = if is_surveyed { self.backups() } else { Backups::None };
-        let needs_room = !matches!(directory, Directory::Empty { .. }) && plan::needs_peers(directory, &flags);
-        let plan = plan::plan(&Situation {
-            directory,
-            flags: &flags,
-            peers: &peers,
-            earlier_peers: self.earlier_peers.as_deref().filter(|_| self.startup_responder.has_listened()),
-            caller: self.startup_responder.recent_caller().as_deref(),
-            backups: &backups,
-            shortage: needs_room.then(|| MemberDir::of(config).shortage_for_rebuild()).flatten().as_ref(),
-            force: &self.force_attempt(&inspection),
-        });
-        inspection.is_checked = true;
-        // A volume may have been mounted during the poll.
+
+        let peers = poll_peers(&inspection, &flags)?;
+        let plan = self.next_plan(&inspection, &flags, &peers);
+        inspection.are_flags_checked = true;
+
+        // If a volume was mounted during the poll, the plan is for other files, and is not executed.
         let step = if inspection.has_same_files() { self.execute(plan, inspection, &peers)? } else { Step::Acted };
         self.earlier_peers = Some(peers);
         Ok(step)
     }
 
-    fn backups(&mut self) -> Backups {
-        self.backups.take_if(|surveyed| surveyed.since.elapsed() >= SURVEY_INTERVAL);
-        let survey =
-            || SurveyedBackups { backups: (self.parts.survey_backups)(self.stale_restore), since: Stopwatch::start() };
-        self.backups.get_or_insert_with(survey).backups.clone()
+    /// Gathers the remaining facts that the planner needs, and returns its plan.
+    fn next_plan(&mut self, inspection: &Inspection, flags: &Flags, peers: &[Peer]) -> Plan {
+        let directory = &inspection.directory;
+
+        // A restore can be compared with the backups only by its result, which is known once it was tried and undone.
+        let can_compare_backups = flags.restores == self.stale_restore.is_some();
+        let mut backups = Backups::None;
+        if can_compare_backups && plan::needs_backups(directory, flags, peers) {
+            backups = self.surveyed_backups();
+        }
+
+        // Without an earlier poll the member agrees to no bootstrap. So a running member has time to call first.
+        let earlier_peers = if self.startup_responder.has_listened() { self.earlier_peers.as_deref() } else { None };
+        let caller = self.startup_responder.recent_caller();
+
+        let may_be_rebuilt = !matches!(directory, Directory::Empty { .. }) && plan::needs_peers(directory, flags);
+        let shortage = if may_be_rebuilt { MemberDir::of(&inspection.config).shortage_for_rebuild() } else { None };
+
+        plan::plan(&Situation {
+            directory,
+            flags,
+            peers,
+            earlier_peers,
+            caller: caller.as_deref(),
+            backups: &backups,
+            shortage: shortage.as_ref(),
+            force: &self.force_attempt(inspection),
+        })
     }
 
-    fn execute(&mut self, plan: Plan, mut inspection: Inspection, peers: &[Peer]) -> Result<Step> {
-        let config = &inspection.config.clone();
-        if let Some((local, others)) = plan.cluster_mismatch(&inspection.directory)
-            && !std::mem::replace(&mut self.has_logged_mismatch, true)
+    /// Returns what the backup target holds. The target is listed at most once in [`SURVEY_INTERVAL`].
+    fn surveyed_backups(&mut self) -> Backups {
+        if let Some(surveyed) = &self.backups
+            && surveyed.since.elapsed() < SURVEY_INTERVAL
         {
-            log_cluster_mismatch(local, others);
+            return surveyed.backups.clone();
         }
-        if matches!(plan, Plan::RecordDrop | Plan::Wait(WaitReason::Dropped) | Plan::RefuseForce(_)) {
-            MemberDir::of(config).raise_high_water(high_water_of(peers));
-        }
-        match plan {
-            Plan::Serve | Plan::Force => match inspection.opened.take() {
-                Some(opened) if plan == Plan::Force => self.force(opened, &inspection, peers),
-                Some(opened) => self.serve(opened),
-                // The data was closed for a rebuild that is no longer planned.
-                None => Ok(Step::Acted),
-            },
-            Plan::Leave(member) => {
-                Err(Removed(WaitReason::Removed(member).text(&MemberDir::of(config).names())).into())
-            }
-            Plan::Refuse(wait_reason) => bail!(wait_reason.text(&MemberDir::of(self.parts.config).names())),
-            Plan::RefuseForce(wait_reason) => {
-                self.record_refusal(&MemberDir::of(config), &wait_reason);
-                Err(ForceRefused(wait_reason.wait_report(&MemberDir::of(config).names())).into())
-            }
-            Plan::Wait(wait_reason) => Ok(self.pause(&wait_reason, inspection)),
-            Plan::RecordDrop => {
-                MemberDir::of(config).record_drop(Dropped::Excluded)?;
-                Ok(Step::Acted)
-            }
-            Plan::Agree => {
-                MemberDir::of(config).write(Marker::Agreement, "")?;
-                info!("auto-join: no founder has data; waiting until all have seen that");
-                Ok(Step::Waited)
-            }
-            Plan::FinishRebuild(identity) => rebuild::finish(self.parts.config, identity).map(|()| Step::Acted),
-            Plan::Rebuild(planned) => {
-                inspection.close();
-                let reason = planned.reason.clone();
-                match rebuild::execute(self.parts.config, self.parts.options, planned, peers)? {
-                    rebuild::Outcome::NotAdded(answers) => {
-                        Ok(self.pause(&WaitReason::NoLeader { answers }, inspection))
-                    }
-                    rebuild::Outcome::Rebuilt(member) => {
-                        if let Some(reason) = reason {
-                            warn!(
-                                "the data is corrupt or was removed, and is rebuilt from the other members",
-                                error = reason
-                            );
-                        }
-                        info!("this member has a new id", "local-member-id" = member.to_string());
-                        self.first_start = None;
-                        Ok(Step::Acted)
-                    }
-                }
-            }
-            Plan::Found | Plan::Restore { .. } | Plan::JoinAsAdded | Plan::JoinRestored(_) => {
-                self.make_first_data(config, &plan, peers).map(|()| Step::Acted)
-            }
-        }
-    }
 
-    fn serve(&mut self, Opened { location, data }: Opened) -> Result<Step> {
-        let config = &location.config;
-        open::check_own_urls(config, data.identity, &data.members)?;
-        data.dir.retire_other_stores(&data.store_name)?;
-        data.dir.finish_copy()?;
-        data.dir.record_wal_dir();
-        data.dir.remove(Marker::Conflict)?;
-        // The agreement must be gone before the member votes. It would let it take its id again after a loss of its
-        // WAL.
-        data.dir.remove(Marker::Agreement)?;
-        if config.predecessor.is_none() {
-            data.dir.guard_against_etcd();
-        }
-        flags::warn_if_unfit(config);
-        flags::warn_if_encryption_ends(config, self.parts.options);
-        if let Some(from) = config.restore.as_ref().filter(|_| !self.has_made_data) {
-            warn!(
-                "--restore-from is ignored, since this member has data: remove the flag if the restore is done; \
-                 to restore, take the steps of \"Restore a cluster\" in the manual",
-                "restore-from" = from.file
-            );
-        }
-        self.parts.state.update(|state| {
-            (state.phase, state.wait_report, state.data) = (Phase::Starting, None, Some(data.summary()));
-            state.has_restored = config.restore.is_some() && self.has_made_data;
-            state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
-            state.failed_over_from = force::failed_over_from(&data.dir);
-            state.force_flag_file = data.dir.has(Marker::ForceFlag).then(|| data.dir.force_flag_file());
-        });
-        Ok(Step::Done(Box::new(Opened { location, data })))
-    }
-
-    fn pause(&mut self, wait_reason: &WaitReason, mut inspection: Inspection) -> Step {
-        let phase = if matches!(wait_reason, WaitReason::ProbingQuorum { .. }) {
-            self.probing.get_or_insert_with(Stopwatch::start);
-            Phase::Starting
-        } else {
-            // The operator may need the directory for `kuorum snapshot salvage`.
-            inspection.close();
-            waiting_phase(&inspection.directory)
-        };
-        let names = MemberDir::of(self.parts.config).names();
-        if !matches!(wait_reason, WaitReason::InitialMembers { answers, caller: None } if answers.is_empty()) {
-            self.log.say_with_remedy(wait_reason.headline(), &wait_reason.wait_report(&names));
-        }
-        let wait_report = wait_reason.without_backup_target().wait_report(&names);
-        self.parts.state.update(|state| (state.phase, state.wait_report) = (phase, Some(wait_report)));
-        let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });
-        std::thread::sleep(if is_unreadable { READ_RETRY_DELAY } else { POLL_INTERVAL });
-        inspection.is_outdated = is_unreadable;
-        self.inspection = Some(inspection);
-        Step::Waited
-    }
-
-    /// Restores, unless that would found a cluster that is behind its own backups. The next plan then says so.
-    fn restore(&mut self, config: &Config, from: &RestoreConfig, running: Option<ClusterId>) -> Result<()> {
-        let heard = MemberDir::of(config).high_water();
-        let survey = self.parts.survey_backups;
-        // A target that can't be read may be lost too, and holds up no restore until it has shown later backups.
-        let is_stale = |restored| running.is_none() && matches!(survey(Some(restored)), Backups::AheadOfRestore(_));
-        let automatic =
-            || AutomaticBump { highest_known: (self.parts.highest_backed_up)().max(heard.revision), running };
-        let bump = self.parts.options.has_automatic_bump.then(automatic);
-        let guards = FirstRestore { running, bump, is_stale: &is_stale };
-        (self.stale_restore, self.backups) =
-            (restore::at_first_start(config, from, guards, self.parts.download)?, None);
-        if self.stale_restore.is_some() {
-            self.has_made_data = false;
-            self.first_start.iter_mut().for_each(|first| first.has_made_data = false);
-        }
-        Ok(())
-    }
-
-    /// Gives an empty directory its WAL, and for a restore its store.
-    fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
-        let (dir, initial_member) = (MemberDir::of(config), flags::identity_from_flags(config));
-        if dir.has(Marker::Agreement) {
-            warn!("auto-join: founding a new cluster, since no founder had data", restores = config.restore.is_some());
-            std::thread::sleep(BOOTSTRAP_LINGER);
-        }
-        let _lock = dir.lock(LOCK_TIMEOUT)?;
-        if dir.has_wal()? {
-            // A volume was mounted, or another process was faster.
-            return Ok(());
-        }
-        self.has_made_data = true;
-        self.first_start.iter_mut().for_each(|first| first.has_made_data = true);
-        self.parts.state.update(|state| (state.phase, state.wait_report) = (Phase::Starting, None));
-        let identity = match (plan, &config.restore) {
-            (Plan::Restore { running }, Some(from)) => {
-                if self.parts.options.restore_settings.is_some() && !restore_input::is_plugin(&from.file) {
-                    bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
-                }
-                return self.restore(config, from, *running);
-            }
-            (Plan::JoinRestored(cluster_id), Some(from)) => {
-                warn!(
-                    "the other members have restored the cluster already; this one gets their data, and reads no \
-                     backup",
-                    "restore-from" = from.file,
-                    "cluster-id" = cluster_id.to_string()
-                );
-                MemberIdentity { cluster_id: *cluster_id, ..initial_member }
-            }
-            (Plan::JoinAsAdded, _) => joining::fetch_identity(config)?,
-            _ => initial_member,
-        };
-        dir.clear_stores()?;
-        dir.remove(Marker::ForcedOut)?;
-        match plan {
-            Plan::JoinRestored(_) => open::record_initial_member(config, &dir)?,
-            Plan::Found if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
-            _ => {}
-        }
-        if config.cluster.force_new {
-            warn!(
-                "--force-new-cluster finds no data, and founds an empty cluster; check --data-dir",
-                path = dir.wal_dir().to_owned()
-            );
-        }
-        let options = flags::log_options(config);
-        drop(restore::make_empty_wal(dir.wal_dir(), dir::new_wal_metadata(identity), options)?);
-        match plan {
-            Plan::JoinAsAdded => known_peers::inherit_history(&dir, &poll::poll(config, QUICK_TIMEOUT)?)?,
-            Plan::JoinRestored(_) => known_peers::inherit_history(&dir, peers)?,
-            _ => {}
-        }
-        Ok(())
+        let backups = (self.parts.survey_backups)(self.stale_restore);
+        self.backups = Some(SurveyedBackups { backups: backups.clone(), since: Stopwatch::start() });
+        backups
     }
 }
 
-/// Adds the answers of the other site, unless `peers` has them.
-fn ask_other_site(inspection: &Inspection, peers: &mut Vec<Peer>) -> Result<()> {
+/// Polls all peers if the plan depends on their answers. The other site of a cluster with a standby is always polled.
+fn poll_peers(inspection: &Inspection, flags: &Flags) -> Result<Vec<Peer>> {
+    let mut peers = Vec::new();
+    if plan::needs_peers(&inspection.directory, flags) {
+        let waits_anyway = flags.joins_by_itself() && inspection.opened.is_none();
+        let timeout = if waits_anyway { POLL_TIMEOUT } else { QUICK_TIMEOUT };
+        peers = poll::poll(&inspection.config, timeout)?;
+    }
+
+    poll_other_site(inspection, &mut peers)?;
+    Ok(peers)
+}
+
+/// Polls the members in the other site, which may have become the cluster by a failover, and adds their answers to
+/// `peers`. Members whose answer `peers` already has are skipped.
+fn poll_other_site(inspection: &Inspection, peers: &mut Vec<Peer>) -> Result<()> {
     let config = &inspection.config;
     // A member that is about to serve has no later poll, so it asks a silent site again.
     let is_last_poll = !config.cluster.force_new && !matches!(inspection.directory, Directory::Dropped(_));
+
     let mut urls = inspection.other_site_urls();
-    urls.retain(|url| !peers.iter().any(|peer| peer.url == url.text() && (peer.member().is_some() || !is_last_poll)));
+    for peer in peers.iter() {
+        if peer.member().is_some() || !is_last_poll {
+            urls.retain(|url| url.text() != peer.url);
+        }
+    }
     if urls.is_empty() {
         return Ok(());
     }
+
     for peer in poll::ask_only(config, &urls, STANDBY_TIMEOUT)? {
         let is_standby = inspection.standbys.iter().any(|standby| standby.peer_urls.contains(&peer.url));
         if let PeerAnswer::Silent(reason) = &peer.answer
@@ -454,6 +334,7 @@ fn ask_other_site(inspection: &Inspection, peers: &mut Vec<Peer>) -> Result<()> 
     Ok(())
 }
 
+/// Returns the phase that a member reports while it waits with a directory in this state.
 fn waiting_phase(directory: &Directory) -> Phase {
     match directory {
         Directory::Corrupt { .. } | Directory::Unreadable { .. } => Phase::Corrupt,
@@ -468,17 +349,20 @@ fn waiting_phase(directory: &Directory) -> Phase {
     }
 }
 
+/// Extracts from the configuration the flags on which a plan depends.
 fn flags_of(config: &Config, options: &Options) -> Flags {
+    let restores_backups = match &config.restore {
+        Some(from) => restore_input::is_backups(&from.file) || restore_input::is_plugin(&from.file),
+        None => false,
+    };
+
     Flags {
         auto_join: options.auto_join,
         rebuild_if_damaged: config.member.rebuild_if_damaged,
         force_new: config.cluster.force_new,
         joins_existing: config.cluster.joins_existing,
         restores: config.restore.is_some(),
-        restores_backups: config
-            .restore
-            .as_ref()
-            .is_some_and(|from| restore_input::is_backups(&from.file) || restore_input::is_plugin(&from.file)),
+        restores_backups,
         initial_member: flags::identity_from_flags(config),
         initial_member_count: config.cluster.initial.len(),
         has_others: known_peers::has_others(config),

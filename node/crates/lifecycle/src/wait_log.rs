@@ -1,4 +1,4 @@
-//! Logs the reason for a wait when it changes, and now and then.
+//! Logs the reason for a wait when it changes, and repeats it every 30 seconds.
 
 use std::time::Duration;
 
@@ -7,10 +7,12 @@ use kuorum_base::warn;
 use kuorum_member::member_state::WaitReport;
 use kuorum_state::cluster::ClusterId;
 
-/// The least time between two lines about a wait, and the time after which the same line is repeated.
+/// The least time between two lines about a wait.
 const LOG_PAUSE: Duration = Duration::from_secs(2);
+/// The time after which the same reason is logged again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Limits the warnings of a loop that finds a reason to wait in every round.
 #[derive(Default)]
 pub struct WaitLog {
     last: Option<LoggedReason>,
@@ -22,31 +24,41 @@ struct LoggedReason {
 }
 
 impl WaitLog {
+    /// Logs a warning with this reason, unless the reason is empty or the last warning is too recent.
     pub fn say(&mut self, message: &str, reason: String) {
-        if self.is_due(&reason) {
+        if self.record_if_due(&reason) {
             warn!(message, reason = reason);
         }
     }
 
-    pub fn say_with_remedy(&mut self, message: &str, WaitReport { reason, remedy, .. }: &WaitReport) {
-        if self.is_due(reason) {
-            warn!(message, reason = reason.as_str(), remedy = remedy.as_str());
+    /// Logs a warning with the report's reason and remedy, unless the reason is empty or the last warning is too
+    /// recent.
+    pub fn say_with_remedy(&mut self, message: &str, report: &WaitReport) {
+        if self.record_if_due(&report.reason) {
+            warn!(message, reason = report.reason.as_str(), remedy = report.remedy.as_str());
         }
     }
 
-    fn is_due(&mut self, reason: &str) -> bool {
-        let has_waited = |last: &LoggedReason| {
-            last.since.elapsed() >= if last.reason == reason { REMINDER_INTERVAL } else { LOG_PAUSE }
-        };
-        let is_due = !reason.is_empty() && self.last.as_ref().is_none_or(has_waited);
-        if is_due {
-            self.last = Some(LoggedReason { reason: reason.to_owned(), since: Stopwatch::start() });
+    /// Returns whether `reason` should be logged now. If so, records it as the last one that was logged.
+    fn record_if_due(&mut self, reason: &str) -> bool {
+        if reason.is_empty() {
+            return false;
         }
-        is_due
+
+        if let Some(last) = &self.last {
+            let pause = if last.reason == reason { REMINDER_INTERVAL } else { LOG_PAUSE };
+            if last.since.elapsed() < pause {
+                return false;
+            }
+        }
+
+        self.last = Some(LoggedReason { reason: reason.to_owned(), since: Stopwatch::start() });
+        true
     }
 }
 
-/// Logs etcd's error for peers of another cluster. Start scripts wait for that field, with its closing quote.
+/// Logs etcd's error for peers of another cluster. Start scripts wait for the field `error`, up to its closing
+/// quote, so its value must stay exactly as it is.
 pub(crate) fn log_cluster_mismatch(local: ClusterId, others: ClusterId) {
     warn!(
         "the other members belong to another cluster",

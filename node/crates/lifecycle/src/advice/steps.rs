@@ -6,6 +6,7 @@ use kuorum_state::cluster::Member;
 
 use super::{Comparison, Survivor, label};
 
+/// One thing that the operator does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Make sure that these voters, which a standby is about to drop, take no more writes.
@@ -34,68 +35,110 @@ pub enum Step {
     LeaveOut(Vec<String>),
 }
 
+/// A former member that is added to the survivor's cluster again.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Addition {
     pub name: String,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// False only if it says that it has no data.
+    /// False only if the member has reported that it has no data.
     pub may_have_data: bool,
 }
 
-/// `states` are those that the advice was made from.
+/// Returns the steps, in order, that rebuild the cluster from `survivor`: stop all members, keep their data, start the
+/// survivor alone, and add the others again. For a standby, they are the steps of a failover.
+///
+/// # Panics
+/// If `states` are not the ones from which [`super::advise`] has chosen the survivor.
 pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
-    let own = states.iter().find_map(|state| {
-        Some((state, state.data.as_ref().filter(|data| data.member == survivor.member && state.name == survivor.name)?))
-    });
-    let (state, data) = own.expect("a survivor has told its data");
-    let mut holders =
-        Vec::from_iter(states.iter().filter(|state| state.phase != Phase::NoData).map(|state| state.name.clone()));
-    holders.sort();
-    let mut steps = vec![Step::Stop(holders)];
-    let (keep, start) = match &survivor.backups {
-        // A restore on a standby would not fence the voters.
-        Comparison::Ahead(backups) if !is_standby(state) => {
-            steps.push(Step::Verify(backups.clone()));
-            let restore = Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() };
-            (Step::MoveAside(state.paths.clone()), restore)
-        }
-        _ => (Step::KeepCopy(state.paths.clone()), Step::Force),
-    };
-    steps.push(keep);
-    steps.extend(survivor.corrupt.iter().cloned().map(Step::Salvage));
-    steps.extend([start, Step::RemoveFlags]);
-    let mut others = Vec::from_iter(data.members.iter().filter(|member| member.id != survivor.member));
-    if is_standby(state) {
+    let (state, data) = find_survivor(survivor, states).expect("a survivor has reported its data");
+    let mut others: Vec<&Member> = data.members.iter().filter(|member| member.id != survivor.member).collect();
+    let is_failover = is_standby(state);
+    let mut steps = Vec::new();
+
+    if is_failover {
         let voters = others.iter().filter(|member| !member.is_learner);
-        let mut names = Vec::from_iter(voters.map(|voter| label(voter)));
-        names.sort();
-        steps.insert(0, Step::Fence(names));
+        steps.push(Step::Fence(sorted(voters.map(|voter| label(voter)))));
+    }
+    let with_data = states.iter().filter(|state| state.phase != Phase::NoData);
+    steps.push(Step::Stop(sorted(with_data.map(|state| state.name.clone()))));
+
+    let salvages = survivor.corrupt.iter().cloned().map(Step::Salvage);
+    match &survivor.backups {
+        // A standby is always forced, since a restore would not fence the voters.
+        Comparison::Ahead(backups) if !is_failover => {
+            steps.push(Step::Verify(backups.clone()));
+            steps.push(Step::MoveAside(state.paths.clone()));
+            steps.extend(salvages);
+            steps.push(Step::Restore { backups: backups.clone(), peer_urls: state.peer_urls.clone() });
+        }
+        _ => {
+            steps.push(Step::KeepCopy(state.paths.clone()));
+            steps.extend(salvages);
+            steps.push(Step::Force);
+        }
+    }
+    steps.push(Step::RemoveFlags);
+
+    if is_failover {
+        // No member is added here. The forced member prints the way back itself.
         steps.push(Step::MoveClients);
-        // The forced member prints the way back itself.
         return steps;
     }
+
     // The voters come first, since the cluster tolerates no failure until it has them.
     others.sort_by_key(|member| (!member.has_started(), member.is_learner, label(member)));
-    steps.extend(others.into_iter().map(|member| bring_in(member, states)));
+    for member in others {
+        steps.push(step_for_former_member(member, states));
+    }
     steps
 }
 
-/// Whether a member is a learner that runs with `--standby`.
+/// Returns whether a member is a learner that runs with `--standby`.
 pub fn is_standby(state: &MemberState) -> bool {
-    let is_learner = |data: &DataSummary| data.members.iter().any(|own| own.id == data.member && own.is_learner);
-    state.standby.is_some() && state.data.as_ref().is_some_and(is_learner)
+    let Some(data) = &state.data else { return false };
+    let is_learner = data.members.iter().any(|member| member.id == data.member && member.is_learner);
+
+    is_learner && state.standby.is_some()
 }
 
-fn bring_in(member: &Member, states: &[MemberState]) -> Step {
+/// Returns the state and the data that the survivor has reported. Returns `None` if `states` does not have them.
+fn find_survivor<'a>(survivor: &Survivor, states: &'a [MemberState]) -> Option<(&'a MemberState, &'a DataSummary)> {
+    for state in states {
+        if let Some(data) = &state.data
+            && data.member == survivor.member
+            && state.name == survivor.name
+        {
+            return Some((state, data));
+        }
+    }
+    None
+}
+
+/// Collects the names in alphabetical order.
+fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
+    let mut names: Vec<String> = names.collect();
+    names.sort();
+    names
+}
+
+/// Returns the step that adds a dropped member again. A member that has never started, and does not answer now, is left
+/// out instead.
+fn step_for_former_member(member: &Member, states: &[MemberState]) -> Step {
     let state = states.iter().find(|state| state.is_of(member));
     if state.is_none() && !member.has_started() {
         return Step::LeaveOut(member.peer_urls.clone());
     }
+
+    let name = match state {
+        Some(state) => state.name.clone(),
+        None => label(member),
+    };
+    let has_reported_no_data = state.is_some_and(|state| state.phase == Phase::NoData);
     Step::Add(Addition {
-        name: state.map_or_else(|| label(member), |state| state.name.clone()),
+        name,
         peer_urls: member.peer_urls.clone(),
         is_learner: member.is_learner,
-        may_have_data: state.is_none_or(|state| state.phase != Phase::NoData),
+        may_have_data: !has_reported_no_data,
     })
 }

@@ -1,4 +1,4 @@
-//! Founders with `--auto-join` that poll each other in any order, while they restart and lose their data.
+//! Initial members with `--auto-join` that poll each other in any order, while they restart and lose their data.
 
 use rand::prelude::*;
 
@@ -23,7 +23,7 @@ struct InitialMember {
     nonce: u64,
     has_agreed: bool,
     has_data: bool,
-    /// Whether a lost directory may have voted under its id, in a history that another founder still has.
+    /// Whether a lost directory may have voted under its id, in a history that another member still has.
     has_lost_votes: bool,
     earlier_poll: Option<Vec<Peer>>,
     poll: Vec<Peer>,
@@ -72,7 +72,7 @@ impl InitialMember {
     }
 }
 
-/// Returns whether all founders have data in the end. Of 20 steps, `losses` lose a directory.
+/// Returns whether all initial members have data in the end. Of 20 steps, `losses` lose a directory.
 fn run(seed: u64, losses: u32) -> bool {
     let mut random = StdRng::seed_from_u64(seed);
     let mut all: [InitialMember; 3] = Default::default();
@@ -95,7 +95,7 @@ fn run(seed: u64, losses: u32) -> bool {
             }
             _ => {
                 let bootstraps = all[own].step() == Plan::Found;
-                assert!(!(bootstraps && has_lost_votes), "seed {seed}: founder {own} has taken its id again");
+                assert!(!(bootstraps && has_lost_votes), "seed {seed}: initial member {own} has taken its id again");
             }
         }
         if all.iter().all(|initial_member| !initial_member.has_data) {
@@ -107,7 +107,7 @@ fn run(seed: u64, losses: u32) -> bool {
 
 #[test]
 #[ignore = "slow"]
-fn all_founders_get_there_and_none_takes_an_id_that_may_have_voted() {
+fn all_initial_members_get_there_and_none_takes_an_id_that_may_have_voted() {
     assert_eq!(kuorum_base::seed::range(0..1_000).find(|seed| !run(*seed, 0)), None);
     assert!(kuorum_base::seed::range(0..10_000).filter(|seed| run(*seed, 1)).count() > 0);
 }

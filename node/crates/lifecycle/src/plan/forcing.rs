@@ -8,20 +8,25 @@ use kuorum_member::high_water::HighWater;
 use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
 
-use super::{ClusterView, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership, sides};
+use super::{
+    ClusterView, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership, related_peers,
+};
 
 /// For how long the others must show no quorum. Voters that have just started elect a leader in this time.
 const SILENCE_MS_MIN: u64 = 5_000;
-/// The same before a start that fences them, since a link between sites may fail for seconds.
+/// For how long the others must show no quorum before a start that fences them. A link between sites may fail for
+/// seconds.
 const FENCING_SILENCE_MS_MIN: u64 = 10_000;
-/// A member that runs dials twice a second.
+/// A voter that has dialled within this time counts as running. A member that runs dials twice a second.
 const CALL_INTERVAL_MS_MAX: u64 = 2_000;
 
 /// The outcome of `--force-new-cluster` since the last start without it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ForceFlag {
     #[default]
+    /// It has neither acted nor been refused.
     New,
+    /// It was refused because other members were running, and stays refused.
     Refused,
     /// It has made this member a cluster of one, which it still is. So a repetition drops nobody.
     Used,
@@ -29,7 +34,7 @@ pub enum ForceFlag {
     Spent,
 }
 
-/// The member that is to be forced.
+/// The role of the member that is to be forced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ForcedRole {
     /// It knows no other member.
@@ -37,12 +42,15 @@ pub enum ForcedRole {
     Alone,
     /// A copy of a member's directory at other peer URLs, as in a rehearsal. It disturbs nobody.
     Copy,
+    /// It is one of several members, and not a standby.
     Member,
+    /// It is a standby, so forcing it is a failover.
     Standby,
     /// Another forced start has excluded it, and the operator goes back.
     Excluded,
 }
 
+/// The facts that a start with `--force-new-cluster` has gathered so far.
 #[derive(Clone, Debug, Default)]
 pub struct ForceAttempt {
     pub flag: ForceFlag,
@@ -62,7 +70,8 @@ pub struct Caller {
 }
 
 impl ForceFlag {
-    /// The state once the member is no longer the undisputed cluster of one that the flag has made.
+    /// Returns the state of the flag once the member is no longer the undisputed cluster of one that the flag has made.
+    /// `Used` becomes `Spent`, and the other states stay.
     #[must_use]
     pub fn spent(self) -> Self {
         match self {
@@ -74,65 +83,103 @@ impl ForceFlag {
 }
 
 impl ForcedRole {
+    /// Returns whether a forced start in this role stops the dropped members, even if they have a quorum.
     fn fences(self) -> bool {
         matches!(self, Self::Standby | Self::Excluded)
     }
 
-    /// The last forced start of the history once this member is forced.
+    /// Returns what the history records as its last forced start, once the member with the data `own` is forced.
+    ///
+    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. Any other gets a
+    /// generation above all that are `known`, and at least the current time.
     pub fn forced_start(self, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
         if self == Self::Alone {
             return own.history.last_force;
         }
-        let generation = known.generation.max(own.history.generation()).saturating_add(1).max(unix_ms);
+
+        let highest_generation = known.generation.max(own.history.generation());
+        let generation = highest_generation.saturating_add(1).max(unix_ms);
         Some(ForcedStart { generation, survivor: own.member, fences: self.fences() })
     }
 }
 
-/// The plan of a member that has data, and `--force-new-cluster`.
+/// Plans for a member that has data, and `--force-new-cluster`. The member is forced only if its peers show no sign of
+/// a quorum for some seconds. Otherwise two clusters would serve the same clients.
 pub(super) fn plan(situation: &Situation<'_>, own: &OwnData) -> Plan {
     let Situation { force, peers, .. } = *situation;
     assert_ne!(force.flag, ForceFlag::Spent, "a start ignores a spent flag");
+
     if force.flag == ForceFlag::Refused && !is_enabled(Failpoint::RefusalForgotten) {
         return Plan::Refuse(WaitReason::ForceWasRefused);
     }
-    if force.flag == ForceFlag::Used && force.role == ForcedRole::Alone {
-        return if membership(own, peers) == MembershipStatus::Fenced { Plan::RecordDrop } else { Plan::Force };
-    }
 
-    for (url, cluster) in sides(&own.history, peers).related {
-        if cluster.has_quorum && would_split(cluster, own, force.role) {
-            return Plan::RefuseForce(WaitReason::QuorumServes { url: url.to_owned() });
+    // The flag has made this member a cluster of one before, so a repetition drops nobody.
+    if force.flag == ForceFlag::Used && force.role == ForcedRole::Alone {
+        if membership(own, peers) == MembershipStatus::Fenced {
+            return Plan::RecordDrop;
         }
-    }
-    if matches!(force.role, ForcedRole::Alone | ForcedRole::Copy) {
         return Plan::Force;
     }
 
-    let silence_ms = if force.role.fences() { FENCING_SILENCE_MS_MIN } else { SILENCE_MS_MIN };
-    let wait = Plan::Wait(WaitReason::ProbingQuorum { seconds: silence_ms / 1_000 });
-    if force.listened_ms < silence_ms {
-        return wait;
+    for peer in related_peers(&own.history, peers) {
+        if peer.cluster.has_quorum && would_split(peer.cluster, own, force.role) {
+            return Plan::RefuseForce(WaitReason::QuorumServes { url: peer.url.to_owned() });
+        }
     }
-    let one_way = force.callers.iter().filter_map(|caller| Some((caller.silent_ms, unanswered_url(caller, peers)?)));
-    match one_way.min() {
-        Some((..=CALL_INTERVAL_MS_MAX, url)) => Plan::RefuseForce(WaitReason::VoterCalls { url: url.to_owned() }),
-        Some((silent_ms, _)) if silent_ms < silence_ms => wait,
-        Some(_) | None => Plan::Force,
+
+    if matches!(force.role, ForcedRole::Alone | ForcedRole::Copy) {
+        return Plan::Force;
     }
+    plan_by_silence(force, peers)
 }
 
-/// Whether the forced member would serve the same clients as this cluster.
+/// Forces the member once the other voters have been silent for long enough, and waits until then. Refuses if a voter
+/// still dials this member but answers no poll.
+fn plan_by_silence(force: &ForceAttempt, peers: &[Peer]) -> Plan {
+    let silence_ms_min = if force.role.fences() { FENCING_SILENCE_MS_MIN } else { SILENCE_MS_MIN };
+    let keep_listening = Plan::Wait(WaitReason::ProbingQuorum { seconds: silence_ms_min / 1_000 });
+    if force.listened_ms < silence_ms_min {
+        return keep_listening;
+    }
+
+    let mut unanswering_callers = Vec::new();
+    for caller in &force.callers {
+        if let Some(url) = unanswered_url(caller, peers) {
+            unanswering_callers.push((caller.silent_ms, url));
+        }
+    }
+    let latest_call = unanswering_callers.into_iter().min();
+    let Some((silent_ms, url)) = latest_call else { return Plan::Force };
+
+    if silent_ms <= CALL_INTERVAL_MS_MAX {
+        return Plan::RefuseForce(WaitReason::VoterCalls { url: url.to_owned() });
+    }
+    if silent_ms < silence_ms_min {
+        return keep_listening;
+    }
+    Plan::Force
+}
+
+/// Returns whether the member with the data `own`, once it is forced, would serve the same clients as `cluster`.
 fn would_split(cluster: &ClusterView, own: &OwnData, role: ForcedRole) -> bool {
-    let counts_on_it = cluster.lists_own_url && !cluster.history.removed.contains(&own.member);
-    let has_dropped_it = role == ForcedRole::Excluded || cluster.history.forced_out.contains(&own.member);
-    counts_on_it || (has_dropped_it && role != ForcedRole::Copy)
+    let is_listed = cluster.lists_own_url && !cluster.history.removed.contains(&own.member);
+    let was_dropped = role == ForcedRole::Excluded || cluster.history.forced_out.contains(&own.member);
+
+    is_listed || (was_dropped && role != ForcedRole::Copy)
 }
 
-/// The URL of a caller that answers no poll. It runs, and may have a quorum.
+/// Returns the peer URL at which a caller has not answered the poll. Such a caller runs, and may have a quorum. Returns
+/// `None` if the caller has answered, or was not polled.
 fn unanswered_url<'a>(caller: &Caller, peers: &'a [Peer]) -> Option<&'a str> {
-    if peers.iter().filter_map(Peer::cluster).any(|cluster| cluster.member == Some(caller.member)) {
+    let has_answered = peers.iter().filter_map(Peer::cluster).any(|cluster| cluster.member == Some(caller.member));
+    if has_answered {
         return None;
     }
-    let mut silent = peers.iter().filter(|peer| matches!(peer.answer, PeerAnswer::Silent(_)));
-    Some(&silent.find(|peer| caller.peer_urls.contains(&peer.url))?.url)
+
+    for peer in peers {
+        if matches!(peer.answer, PeerAnswer::Silent(_)) && caller.peer_urls.contains(&peer.url) {
+            return Some(&peer.url);
+        }
+    }
+    None
 }

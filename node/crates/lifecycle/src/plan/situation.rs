@@ -7,21 +7,23 @@ use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::forcing::ForceAttempt;
 
+/// The input of [`super::plan`].
 #[derive(Clone, Copy)]
 pub struct Situation<'a> {
     pub directory: &'a Directory,
     pub flags: &'a Flags,
-    /// The answers at the peer URLs of all known members. Only those of the other site unless [`super::needs_peers`].
+    /// The answers at the peer URLs of all known members. If [`super::needs_peers`] is false, only the other site of a
+    /// cluster with a standby is asked.
     pub peers: &'a [Peer],
     /// The poll that ended before `peers` began.
     pub earlier_peers: Option<&'a [Peer]>,
     /// The address of a member that has dialled this one just now. It may be missing in the flags.
     pub caller: Option<&'a str>,
-    /// [`Backups::None`] unless [`super::needs_backups`].
+    /// The backups in the backup target. This is [`Backups::None`] if [`super::needs_backups`] is false.
     pub backups: &'a Backups,
     /// Set if the disk can't hold the cluster's data beside this member's.
     pub shortage: Option<&'a Shortage>,
-    /// It counts only with `--force-new-cluster`.
+    /// The state of a forced start. It is ignored without `--force-new-cluster`.
     pub force: &'a ForceAttempt,
 }
 
@@ -30,6 +32,7 @@ pub struct Situation<'a> {
 pub enum Directory {
     /// It has neither a store nor a WAL.
     Empty {
+        /// Whether the member has recorded that no initial member had data.
         has_agreed: bool,
     },
     Intact(OwnData),
@@ -54,18 +57,26 @@ pub enum Directory {
         history: Option<History>,
         attempts: u32,
     },
-    /// A rebuild has got this id, and was interrupted.
+    /// A rebuild got this new id, and was then interrupted.
     Replaced(MemberIdentity),
     /// A restore was interrupted, and the flags name no source.
     RestoreInterrupted,
-    /// It was founded by a member that had lost its data.
+    /// It has a second cluster, which a member bootstrapped after it had lost its data.
     SecondCluster {
         finding: String,
     },
 }
 
 impl Directory {
-    /// `None` unless its data opens.
+    /// Returns the history of the data, or the last known one if the data is corrupt. Returns `None` if none is known.
+    pub(super) fn history(&self) -> Option<&History> {
+        match self {
+            Self::Corrupt { history, .. } | Self::Unreadable { history, .. } => history.as_ref(),
+            other => other.own_data().map(|own| &own.history),
+        }
+    }
+
+    /// Returns what the data says about this member. Returns `None` if there is no data that can be opened.
     pub(crate) fn own_data(&self) -> Option<&OwnData> {
         match self {
             Self::Intact(own)
@@ -84,6 +95,7 @@ impl Directory {
     }
 }
 
+/// The facts about a member that its intact data records.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OwnData {
     pub member: MemberId,
@@ -92,6 +104,7 @@ pub struct OwnData {
     pub standbys: Vec<MemberId>,
 }
 
+/// The flags on which a plan depends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Flags {
     pub auto_join: bool,
@@ -99,12 +112,13 @@ pub struct Flags {
     pub force_new: bool,
     /// `--initial-cluster-state=existing`.
     pub joins_existing: bool,
-    /// Whether `--restore-from` is set, and whether it names backups: a directory of them, or a plugin.
+    /// Whether `--restore-from` is set.
     pub restores: bool,
+    /// Whether `--restore-from` names backups (a directory of them, or a plugin), and not a snapshot file.
     pub restores_backups: bool,
-    /// The ids that this member would have as a founder.
+    /// The ids that this member would have as an initial member.
     pub initial_member: MemberIdentity,
-    /// The members in `--initial-cluster`.
+    /// The number of members in `--initial-cluster`.
     pub initial_member_count: usize,
     /// Whether the flags or the directory name another member.
     pub has_others: bool,
@@ -113,16 +127,19 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// `--force-new-cluster` means to go on with this member's own data, so it overrides `--auto-join`.
+    /// Returns whether `--auto-join` is in effect. `--force-new-cluster` overrides it, since that flag asks to continue
+    /// with this member's own data.
     pub fn joins_by_itself(&self) -> bool {
         self.auto_join && !self.force_new
     }
 
-    pub(super) fn heals(&self) -> bool {
+    /// Returns whether the member may replace its data with that of the other members, without an operator.
+    pub(super) fn allows_rebuild(&self) -> bool {
         (self.auto_join || self.rebuild_if_damaged) && !self.force_new
     }
 }
 
+/// A peer URL, and the answer to a poll there.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Peer {
     pub url: String,
@@ -142,6 +159,7 @@ pub enum PeerAnswer {
 }
 
 impl Peer {
+    /// Returns the peer's view of its cluster. Returns `None` if the peer does not take part in Raft.
     pub fn cluster(&self) -> Option<&ClusterView> {
         match &self.answer {
             PeerAnswer::Member(cluster) => Some(cluster),
@@ -149,7 +167,8 @@ impl Peer {
         }
     }
 
-    /// Like [`Peer::cluster`], if that cluster has a member at this URL. A stale DNS record may lead to any pod.
+    /// Returns the peer's view of its cluster, if that cluster has a member at the URL that was asked. A stale DNS
+    /// record may lead to any pod, whose answer must not count.
     pub fn member(&self) -> Option<&ClusterView> {
         self.cluster().filter(|cluster| cluster.lists_asked_url)
     }
@@ -158,34 +177,39 @@ impl Peer {
 /// A cluster, as one of its members sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterView {
-    /// The member that answers. An older build does not tell.
+    /// The member that answers. `None` for an older build, which does not report it.
     pub member: Option<MemberId>,
-    /// An older build tells no directories.
+    /// The history of its data. An older build reports no directories in it.
     pub history: History,
     pub initial_member: InitialSlot,
     /// Whether any member has started, which takes a quorum.
     pub has_served: bool,
-    /// Whether it knows a leader now. An older build does not tell.
+    /// Whether it knows a leader now. False for an older build, which does not report that.
     pub has_quorum: bool,
+    /// Whether the cluster has a member at the URL that was asked.
     pub lists_asked_url: bool,
-    /// Whether it has a member at a peer URL of the asking one.
+    /// Whether the cluster has a member at a peer URL of the asking member.
     pub lists_own_url: bool,
-    /// Whether it was the standby of a voter at such a URL, and the cluster has not come back yet.
+    /// Whether it was a standby, and took over from a voter at a peer URL of the asking member. False again once the
+    /// cluster has moved back.
     pub has_failed_over_from_own_url: bool,
     pub revision: Option<i64>,
-    /// Those of all its members.
+    /// The peer URLs of all members of the cluster.
     pub peer_urls: Vec<String>,
 }
 
 impl ClusterView {
-    /// Whether the two are of different histories, or one has been forced away from the other while both have a quorum.
+    /// Returns whether the two views are of separate clusters. Either their histories differ, or both have a quorum
+    /// although a forced start in `self` has dropped members that `other` still has.
     pub(super) fn is_apart_from(&self, other: &Self) -> bool {
-        let is_split = self.has_quorum && other.has_quorum && self.history.has_forced_out_more(&other.history);
-        self.history.relation(&other.history) == Relation::Other || is_split
+        let is_other_history = self.history.relation(&other.history) == Relation::Other;
+        let is_split_brain = self.has_quorum && other.has_quorum && self.history.has_forced_out_more(&other.history);
+
+        is_other_history || is_split_brain
     }
 }
 
-/// How a cluster lists the id that the asking member would have as a founder.
+/// How a cluster lists the id that the asking member would have as an initial member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InitialSlot {
     Absent,
@@ -193,24 +217,27 @@ pub enum InitialSlot {
     Started,
 }
 
-/// The backups of the cluster that the flags would found.
+/// The backups of the cluster that the flags would bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Backups {
     None,
+    /// A cluster with the same flags has run before, and has left backups.
     Own(FoundBackups),
     /// The cluster was restored before, and has later backups than `--restore-from`.
     AheadOfRestore(FoundBackups),
-    /// The text names the place, and the error.
+    /// The backup target can't be read. The text names the target and the error.
     Unreadable(String),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FoundBackups {
+    /// Names the backup target.
     pub place: String,
     /// Names the newest backup.
     pub newest: String,
 }
 
+/// A directory that has too little free disk space for a rebuild.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shortage {
     pub dir: String,

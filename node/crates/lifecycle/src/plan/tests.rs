@@ -21,7 +21,7 @@ const PLAIN: Flags = Flags {
 const AUTO: Flags = Flags { auto_join: true, ..PLAIN };
 const EMPTY: Directory = Directory::Empty { has_agreed: false };
 
-/// Foundings with the same flags differ in the ids of their directories.
+/// Bootstraps with the same flags differ in the ids of their directories.
 fn history(bootstrap: u64) -> History {
     History { directories: vec![DirectoryId { member: OWN, random: bootstrap }], ..History::new(CLUSTER) }
 }
@@ -131,7 +131,7 @@ fn a_removed_member_returns_only_if_an_operator_has_asked_for_it() {
 }
 
 #[test]
-fn corrupt_data_is_replaced_only_by_its_own_history_and_with_room_for_both() {
+fn corrupt_data_is_replaced_only_by_its_own_history_and_with_disk_space_for_both() {
     let asked = |answers: &[PeerAnswer]| match check(&corrupt(), &AUTO, answers) {
         Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { urls, .. }, .. }) => urls,
         other => panic!("{other:?}"),
@@ -158,7 +158,7 @@ fn a_read_error_counts_as_corruption_only_if_it_lasts() {
 }
 
 #[test]
-fn no_empty_cluster_is_founded_beside_its_backups() {
+fn no_empty_cluster_is_bootstrapped_beside_its_backups() {
     let (all_wait, backups) = ([waiting(true), waiting(true)], Backups::Own(FoundBackups::default()));
     assert_eq!(check(&EMPTY, &AUTO, &all_wait), Plan::Agree);
     assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Found);
@@ -182,7 +182,7 @@ fn no_old_state_is_restored_beside_its_later_backups() {
 }
 
 #[test]
-fn nobody_founds_a_cluster_beside_a_member_that_lists_it() {
+fn nobody_bootstraps_a_cluster_beside_a_member_that_lists_it() {
     let other = ClusterView { initial_member: InitialSlot::Absent, ..serving(History::new(ClusterId(8))) };
     let restores = Flags { restores: true, ..PLAIN };
     for answer in [PeerAnswer::Member(other.clone()), PeerAnswer::Holding(CLUSTER, Default::default())] {
@@ -266,7 +266,7 @@ fn an_interrupted_force_is_finished_or_refused() {
 }
 
 #[test]
-fn after_a_restore_that_was_cut_short_a_member_only_joins_a_cluster() {
+fn after_an_interrupted_restore_a_member_only_joins_a_cluster() {
     let (directory, refusal) = (Directory::RestoreInterrupted, Plan::Refuse(WaitReason::RestoreInterrupted));
     assert_eq!(check(&directory, &PLAIN, &[member(history(1))]), refusal);
     assert_eq!(check(&directory, &AUTO, &[waiting(true), silent()]), refusal);
@@ -277,7 +277,7 @@ fn after_a_restore_that_was_cut_short_a_member_only_joins_a_cluster() {
 }
 
 #[test]
-fn in_every_combination_data_is_never_founded_over_and_no_plan_needs_an_answer_that_was_not_asked_for() {
+fn in_every_combination_data_is_never_bootstrapped_over_and_no_plan_needs_an_answer_that_was_not_asked_for() {
     let directories = [
         EMPTY,
         Directory::Empty { has_agreed: true },

@@ -1,4 +1,6 @@
-//! The reasons to wait or to refuse, and their remedies. No remedy discards data.
+//! The reasons for a member to wait or to refuse its start, and their texts.
+//!
+//! Each has a *reason*, which says what happened, and a *remedy*, which says what to do. No remedy discards data.
 
 use kuorum_base::command::Command;
 use kuorum_base::files::pinned;
@@ -19,10 +21,11 @@ pub struct DirNames {
     pub force_flag_file: String,
 }
 
+/// Why a member does not start, or why its membership is disputed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WaitReason {
-    /// No cluster runs, and not all founders say that they have no data. `answers` is empty if they only need another
-    /// poll.
+    /// No cluster runs, and not all initial members say that they have no data. `answers` is empty if they only need
+    /// another poll. `caller` is the address of a running member that has dialled this one.
     InitialMembers {
         answers: String,
         caller: Option<String>,
@@ -31,15 +34,17 @@ pub enum WaitReason {
     NoLeader {
         answers: String,
     },
+    /// No member has data, but the cluster that the flags would bootstrap has backups.
     OwnBackups(FoundBackups),
+    /// The restore in the flags was done before, and the restored cluster has newer backups.
     StaleRestore(FoundBackups),
-    /// This member has no data, and the member at this URL has it in another cluster.
+    /// This member has no data, and the cluster of the member at this URL lists it.
     ListedElsewhere {
         url: String,
         others: ClusterId,
         local: ClusterId,
     },
-    /// The founder at this URL is in another cluster, which does not have this member.
+    /// The initial member at this URL is in another cluster, which does not have this member.
     OtherInitialMembers {
         url: String,
         others: ClusterId,
@@ -50,22 +55,25 @@ pub enum WaitReason {
         url: String,
         cluster: ClusterId,
     },
+    /// The backup target can't be read, so a bootstrap might hide this cluster's backups.
     UnreadableBackups {
         reason: String,
     },
-    /// The members at these URLs are of different clusters, and this one can't tell which to join.
+    /// The members at these URLs are of different clusters, and this one can't know which to join.
     TwoClusters {
         urls: [String; 2],
     },
+    /// The data of the member at this URL comes from another bootstrap or restore.
     OtherHistory {
         url: String,
         cluster: ClusterId,
         revision: Option<i64>,
     },
+    /// A forced start has dropped this member from the cluster at this URL. This member is still in Raft.
     ForcedOut {
         url: String,
     },
-    /// It was forced out, and stays out of Raft.
+    /// A forced start has dropped this member, and it stays out of Raft.
     Dropped,
     /// The member at this URL has other committed entries.
     Fork {
@@ -80,34 +88,44 @@ pub enum WaitReason {
         url: String,
         cluster: ClusterId,
     },
+    /// The disk has no space for the cluster's data beside the data that a rebuild sets aside.
     NoRoom {
         finding: String,
         shortage: Shortage,
     },
+    /// The disk returns a read error, which may be temporary.
     Unreadable {
         finding: String,
     },
-    /// The flags allow no rebuild.
+    /// The data is corrupt, and the flags allow no rebuild.
     Corrupt {
         finding: String,
     },
+    /// The data can't be used, and no other member is known that could replace it.
     CorruptAlone {
         finding: String,
     },
     Removed(MemberId),
+    /// This member has bootstrapped a second cluster after it had lost its data.
     SecondCluster {
         finding: String,
     },
     RestoreInterrupted,
     ForceInterrupted,
+    /// This member has no data, but has run before under the id that its flags imply.
     AlreadyBootstrapped(MemberId),
+    /// The cluster that the flags would bootstrap already runs, and does not have this member.
     NotListed(MemberIdentity),
+    /// The other initial members began with other data, so their cluster id differs.
     OtherData {
         others: ClusterId,
         local: ClusterId,
     },
+    /// The flags ask to join a cluster, and name no other member.
     NothingToJoin,
+    /// `--force-new-cluster` finds no data.
     NothingToForce,
+    /// `--force-new-cluster` is refused, since the member at this URL has a quorum.
     QuorumServes {
         url: String,
     },
@@ -119,6 +137,7 @@ pub enum WaitReason {
     ProbingQuorum {
         seconds: u64,
     },
+    /// `--force-new-cluster` was refused at an earlier start.
     ForceWasRefused,
     /// The cluster has failed over from this member to the one at this URL.
     FormerVoter {
@@ -127,7 +146,7 @@ pub enum WaitReason {
 }
 
 impl WaitReason {
-    /// The message of its log line.
+    /// Returns the message of the log line, whose fields have the reason and the remedy.
     pub fn headline(&self) -> &'static str {
         match self {
             Self::InitialMembers { .. } => "auto-join: waiting for a running member, or for all founders",
@@ -141,6 +160,7 @@ impl WaitReason {
         }
     }
 
+    /// Returns the reason and the remedy, in the form in which the member reports them to `kuorum status`.
     pub fn wait_report(&self, names: &DirNames) -> WaitReport {
         let is_split_brain = matches!(self, Self::Fork { .. } | Self::DroppedQuorum { .. } | Self::RivalQuorum { .. });
         WaitReport {
@@ -151,8 +171,8 @@ impl WaitReason {
         }
     }
 
-    /// The blocker as open routes tell it. A member without data can't know whether its cluster has authentication, so
-    /// only its log says where the backups are.
+    /// Returns this wait reason without the location of the backups, for callers that have not logged in. A member
+    /// without data can't know whether its cluster has authentication, so only its log says where the backups are.
     pub(crate) fn without_backup_target(&self) -> Self {
         let mut public = self.clone();
         if let Self::OwnBackups(found) | Self::StaleRestore(found) = &mut public {
@@ -164,13 +184,14 @@ impl WaitReason {
         public
     }
 
-    /// The reason and the remedy in one line.
+    /// Returns the reason and the remedy in one line.
     pub fn text(&self, names: &DirNames) -> String {
         let WaitReport { reason, remedy, .. } = self.wait_report(names);
         format!("{reason}; {remedy}")
     }
 
-    #[expect(clippy::too_many_lines, reason = "a table with a reason for each blocker")]
+    /// Returns the text that says what happened.
+    #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn reason(&self, names: &DirNames) -> String {
         let dir = &names.data_dir;
         match self {
@@ -277,7 +298,8 @@ impl WaitReason {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "a table with a remedy for each blocker")]
+    /// Returns the text that says what the operator should do.
+    #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn remedy(&self, names: &DirNames) -> String {
         let dir = &names.data_dir;
         let salvage = Command::Salvage { file: "./salvaged.db", data_dir: dir, wal_dir: names.wal_dir.as_deref() };

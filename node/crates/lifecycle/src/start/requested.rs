@@ -1,15 +1,20 @@
-//! The forced start that [`crate::force_request`] asks for.
+//! Makes the forced start that an operator has requested with `kuorum member force-new-cluster`.
+//!
+//! That command leaves a request in the data directory: see [`crate::force_request`]. The next start then acts once as
+//! if it had `--force-new-cluster` and `--notify-clients`.
 
 use anyhow::Result;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 
+use super::forced::ForceRefused;
 use super::{Opened, StartParts};
 use crate::dir::{LOCK_TIMEOUT, Marker, MemberDir};
 use crate::force_request::{ForceRequest, Progress};
 use crate::plan::ForceFlag;
 
-/// Makes the forced start that an operator has asked for. Returns `None` if the member is to start as usual.
+/// Makes a forced start if the data directory has a request for one, and returns the open data. Returns `None` if the
+/// member is to start as usual: there is no request, it has expired, or the forced start was refused.
 ///
 /// # Errors
 /// If the forced start has failed halfway. The next start resumes it.
@@ -17,50 +22,70 @@ pub fn run_if_requested(parts: &StartParts<'_>) -> Result<Option<Opened>> {
     let dir = MemberDir::of(parts.config);
     // The usual start reports a directory that can't be read.
     let Ok(Some(request)) = ForceRequest::read(&dir) else { return Ok(None) };
-    let lock = dir.lock(LOCK_TIMEOUT)?;
-    if !request.is_due(unix_ms(), dir.has(Marker::Forcing)) {
-        if matches!(request.progress, Progress::Requested | Progress::Begun) {
-            warn!("an old request of `kuorum member force-new-cluster` has expired, and is ignored");
-        }
-        dir.remove(Marker::ForceRequest)?;
+    if !begin_if_due(&dir, &request)? {
         return Ok(None);
     }
-    if request.progress == Progress::Requested {
-        // The operator asks anew, whatever has become of an earlier attempt.
-        dir.set_force_flag(ForceFlag::New)?;
-        request.save(&dir, Progress::Begun)?;
-    }
-    drop(lock);
 
-    let (mut config, mut options) = (parts.config.clone(), parts.options.clone());
+    let mut config = parts.config.clone();
     config.cluster.force_new = true;
+    let mut options = parts.options.clone();
     options.has_automatic_bump = true;
     let outcome = super::run(&StartParts { config: &config, options: &options, ..*parts });
 
-    // The start has pinned the directory.
+    // The start has pinned the directory, so the earlier handle is outdated.
     let dir = MemberDir::of(parts.config);
     match outcome {
         Ok(mut opened) => {
             request.save(&dir, Progress::Done)?;
-            // No flag is left behind, so its record is not needed.
+
+            // No flag is left behind in the configuration, so its record is not needed.
             dir.set_force_flag(ForceFlag::New)?;
-            parts.state.update(|state| (state.force_flag_file, state.has_leftover_force) = (None, false));
+            parts.state.update(|state| {
+                state.force_flag_file = None;
+                state.has_leftover_force = false;
+            });
             opened.location.config.cluster.force_new = false;
             Ok(Some(opened))
         }
-        Err(error) if dir.has(Marker::Forcing) && dir.force_flag()? != ForceFlag::Refused => Err(error),
         Err(error) => {
+            let has_failed_halfway = dir.has(Marker::Forcing) && dir.force_flag()? != ForceFlag::Refused;
+            if has_failed_halfway {
+                return Err(error);
+            }
+
             warn!("the forced start has failed; the member starts as usual", error = format!("{error:#}"));
-            request.save(&dir, Progress::Refused(reason_of(&error)))?;
+            request.save(&dir, Progress::Refused(refusal_for_operator(&error)))?;
             Ok(None)
         }
     }
 }
 
-/// The remedy of a refusal speaks of the flag, which this operator has not used.
-fn reason_of(error: &anyhow::Error) -> String {
-    match error.downcast_ref::<super::ForceRefused>() {
-        Some(super::ForceRefused(wait_report)) => format!("{}; see `kuorum status`", wait_report.reason),
+/// Records that the requested forced start has begun, and returns true. If the request has expired or is finished,
+/// removes it instead, and returns false.
+fn begin_if_due(dir: &MemberDir, request: &ForceRequest) -> Result<bool> {
+    let _lock = dir.lock(LOCK_TIMEOUT)?;
+
+    if !request.is_due(unix_ms(), dir.has(Marker::Forcing)) {
+        if matches!(request.progress, Progress::Requested | Progress::Begun) {
+            warn!("an old request of `kuorum member force-new-cluster` has expired, and is ignored");
+        }
+        dir.remove(Marker::ForceRequest)?;
+        return Ok(false);
+    }
+
+    if request.progress == Progress::Requested {
+        // This is a new request, so the outcome of an earlier attempt no longer counts.
+        dir.set_force_flag(ForceFlag::New)?;
+        request.save(dir, Progress::Begun)?;
+    }
+    Ok(true)
+}
+
+/// Returns the text that says to the operator why the requested forced start has failed. The usual remedy of a refusal
+/// is left out, since it speaks of a flag that this operator has not used.
+fn refusal_for_operator(error: &anyhow::Error) -> String {
+    match error.downcast_ref::<ForceRefused>() {
+        Some(ForceRefused(wait_report)) => format!("{}; see `kuorum status`", wait_report.reason),
         None => format!("{error:#}"),
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use kuorum_config::{Config, Options, Url};
 use kuorum_member::flags::{is_same_address, url_texts};
-use kuorum_state::cluster::{Member, Members};
+use kuorum_state::cluster::{Member, MemberId, Members};
 use kuorum_state::command::Command;
 
 use crate::dir::Marker;
@@ -12,8 +12,8 @@ use crate::force::add_logged_members;
 use crate::open::DataDir;
 use crate::plan::ForcedRole;
 
-/// The role in which this data would be forced.
-pub(super) fn of(config: &Config, options: &Options, data: &DataDir) -> Result<ForcedRole> {
+/// Returns the role that the member with this data has in a start with `--force-new-cluster`.
+pub(super) fn forced_role(config: &Config, options: &Options, data: &DataDir) -> Result<ForcedRole> {
     let members = logged_members(data);
     if let Some(own) = members.iter().find(|member| member.id == data.identity.member_id) {
         if is_copy(config, own) {
@@ -23,6 +23,7 @@ pub(super) fn of(config: &Config, options: &Options, data: &DataDir) -> Result<F
             return Ok(ForcedRole::Standby);
         }
     }
+
     if options.is_standby && data.dir.has(Marker::Standby) {
         return Ok(ForcedRole::Standby);
     }
@@ -32,38 +33,69 @@ pub(super) fn of(config: &Config, options: &Options, data: &DataDir) -> Result<F
     Ok(if members.len() > 1 { ForcedRole::Member } else { ForcedRole::Alone })
 }
 
-/// Whether the others would not find this process. A member with data may spell its URL otherwise, or not advertise it.
+/// Returns whether this process runs on a copy of the data of `own`: none of that member's peer URLs leads here, so the
+/// other members would not find this process.
 fn is_copy(config: &Config, own: &Member) -> bool {
     let advertised = &config.cluster.advertise_peer_urls;
     if url_texts(advertised).iter().any(|url| own.peer_urls.contains(url)) {
         return false;
     }
-    let is_here = |listed: Url| advertised.iter().chain(&config.listen.peer).any(|url| is_same_address(url, &listed));
-    !own.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).any(is_here)
+
+    // A member with data may spell its URL in another way, or listen on it without advertising it.
+    for text in &own.peer_urls {
+        let Ok(listed) = Url::parse(text) else { continue };
+        let leads_here = advertised.iter().chain(&config.listen.peer).any(|url| is_same_address(url, &listed));
+        if leads_here {
+            return false;
+        }
+    }
+    true
 }
 
-/// The members, with the changes that only the WAL has.
+/// Returns the members in the store, with the membership changes that only the WAL has.
 fn logged_members(data: &DataDir) -> Vec<Member> {
     let members = Members::with_removed(data.members.list(), data.members.removed());
     add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
     members.list()
 }
 
+/// Returns the members that are standbys, according to the store or the WAL. This member may be one of them.
 pub(super) fn standbys(data: &DataDir) -> Vec<Member> {
-    let mut learners = logged_members(data);
-    // The WAL may have a promotion that apply has refused, so only the store says who votes.
-    let may_learn = |id| data.members.get(id).is_none_or(|stored| stored.is_learner);
-    learners.retain(|member| may_learn(member.id));
-    let is_logged = |learner: &Member| {
-        let mut id = Vec::new();
-        prost::encoding::encode_varint(learner.id.0, &mut id);
-        let unapplied = data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
-        // Only an entry with these bytes is worth decoding.
-        unapplied.filter(|entry| entry.data.windows(id.len()).any(|bytes| bytes == id)).any(|entry| {
-            matches!(Command::decode(entry.kind, entry.data.clone()), Ok((_, Command::MemberAttributes(request)))
-                    if request.member_attributes.as_ref().is_some_and(|attributes| attributes.is_standby()))
-        })
-    };
-    learners.retain(|learner| learner.has_standby_flag || is_logged(learner));
-    learners
+    let mut standbys = Vec::new();
+    for member in logged_members(data) {
+        // The WAL may have a promotion that apply has refused, so only the store says who votes.
+        let is_voter = data.members.get(member.id).is_some_and(|stored| !stored.is_learner);
+        if is_voter {
+            continue;
+        }
+        if member.has_standby_flag || is_standby_in_wal(data, member.id) {
+            standbys.push(member);
+        }
+    }
+    standbys
+}
+
+/// Returns whether the WAL has an unapplied entry in which this member declares itself a standby.
+fn is_standby_in_wal(data: &DataDir, member: MemberId) -> bool {
+    let mut encoded_id = Vec::new();
+    prost::encoding::encode_varint(member.0, &mut encoded_id);
+
+    for entry in &data.recovered.entries {
+        if entry.index <= data.applied.index {
+            continue;
+        }
+        // Only an entry that contains the member's id is worth decoding.
+        let contains_id = entry.data.windows(encoded_id.len()).any(|bytes| bytes == encoded_id);
+        if !contains_id {
+            continue;
+        }
+
+        if let Ok((_, Command::MemberAttributes(request))) = Command::decode(entry.kind, entry.data.clone())
+            && let Some(attributes) = &request.member_attributes
+            && attributes.is_standby()
+        {
+            return true;
+        }
+    }
+    false
 }

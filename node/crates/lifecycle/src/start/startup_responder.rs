@@ -1,4 +1,6 @@
-//! What a member that does not serve yet answers on its peer URLs, and who has dialled it.
+//! Holds the answer that a member gives on its peer URLs while it does not serve yet, and records who has dialled it.
+//!
+//! A *call* is a connection from a Raft peer or a standby. It shows that a cluster runs and counts on this member.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -13,20 +15,22 @@ use parking_lot::Mutex;
 use crate::peers::poll::WaitingInitialMember;
 use crate::plan::{Caller, Directory};
 
-/// How long no member must have called before a founder agrees. One that runs dials twice a second.
+/// How long no member must have called before this one agrees to a bootstrap. A running member dials twice a second.
 const QUIET_MIN: Duration = Duration::from_secs(2);
-/// How many callers are remembered. The one that has been silent longest makes room.
+/// How many callers are remembered. The one that has been silent longest is forgotten first.
 const CALLERS_MAX: usize = 32;
 
+/// The state that a start shares with the thread that accepts its connections.
 // Locks, since the thread that accepts connections reads the answer and sees the calls.
 pub struct StartupResponder {
     config: Config,
+    /// Identifies this process to the peers that poll it.
     nonce: u64,
     answer: Mutex<String>,
     last_call: Mutex<LastCall>,
     /// A standby that has called. It is not forgotten, since a failover stops the standby for a while.
     standby: Mutex<Option<(IpAddr, Stopwatch)>>,
-    /// The last handshake of each Raft peer.
+    /// The last handshake of each Raft peer, the newest first.
     handshakes: Mutex<VecDeque<(Handshake, Stopwatch)>>,
 }
 
@@ -51,35 +55,40 @@ impl StartupResponder {
         }
     }
 
-    /// The body of each response.
+    /// Returns the body of the response to a poll.
     pub fn answer(&self) -> String {
         self.answer.lock().clone()
     }
 
+    /// Records that a Raft peer has just called from this address.
     pub fn record_call(&self, from: IpAddr) {
         *self.last_call.lock() = LastCall { from: Some(from), since: Stopwatch::start() };
     }
 
+    /// Records that a standby has just called from this address.
     pub fn record_standby(&self, from: IpAddr) {
         *self.standby.lock() = Some((from, Stopwatch::start()));
     }
 
-    pub fn record_handshake(&self, hello: Handshake) {
+    /// Records the handshake of a Raft peer, in place of that peer's earlier one.
+    pub fn record_handshake(&self, handshake: Handshake) {
         let mut handshakes = self.handshakes.lock();
-        handshakes.retain(|(known, _)| known.from != hello.from);
+        handshakes.retain(|(known, _)| known.from != handshake.from);
         handshakes.truncate(CALLERS_MAX - 1);
-        handshakes.push_front((hello, Stopwatch::start()));
+        handshakes.push_front((handshake, Stopwatch::start()));
     }
 
-    /// The voters that have dialled the member with this data.
+    /// Returns the voters that have dialled this process, and have asked for the member and the cluster of `data`.
     pub(super) fn calling_voters(&self, data: &DataSummary) -> Vec<Caller> {
         let mut callers = Vec::new();
-        for (hello, since) in &*self.handshakes.lock() {
-            let is_learner = data.members.iter().any(|member| member.id == hello.from && member.is_learner);
-            if hello.cluster == data.history.cluster && hello.to == data.member && !is_learner {
+        for (handshake, since) in &*self.handshakes.lock() {
+            let is_for_this_member = handshake.cluster == data.history.cluster && handshake.to == data.member;
+            let is_from_learner = data.members.iter().any(|member| member.id == handshake.from && member.is_learner);
+
+            if is_for_this_member && !is_from_learner {
                 callers.push(Caller {
-                    member: hello.from,
-                    peer_urls: hello.peer_urls.clone(),
+                    member: handshake.from,
+                    peer_urls: handshake.peer_urls.clone(),
                     silent_ms: since.elapsed_ms(),
                 });
             }
@@ -87,25 +96,35 @@ impl StartupResponder {
         callers
     }
 
-    /// The time since a standby has last called. Its call does not name it.
+    /// Returns the time since any standby last called, or `None` if none has. A call does not say which standby it is.
     pub(super) fn standby_silent_ms(&self) -> Option<u64> {
         self.standby.lock().map(|(_, since)| since.elapsed_ms())
     }
 
+    /// Returns the address, for a message, of a standby that has ever called, or else of a Raft peer that has called
+    /// within [`QUIET_MIN`]. Returns `None` if there is neither.
     pub(super) fn recent_caller(&self) -> Option<String> {
         let LastCall { from, since } = *self.last_call.lock();
-        let standby = self.standby.lock().map(|(from, _)| format!("{from}, as a standby"));
-        standby.or_else(|| from.filter(|_| since.elapsed() < QUIET_MIN).map(|from| from.to_string()))
+        if let Some((standby, _)) = *self.standby.lock() {
+            return Some(format!("{standby}, as a standby"));
+        }
+
+        if since.elapsed() >= QUIET_MIN {
+            return None;
+        }
+        from.map(|address| address.to_string())
     }
 
-    /// Whether a running member would have called by now.
+    /// Returns whether this process has had a call, or has listened so long that a running member would have called.
     pub(super) fn has_listened(&self) -> bool {
         let LastCall { from, since } = *self.last_call.lock();
         from.is_some() || since.elapsed() >= QUIET_MIN
     }
 
+    /// Sets the answer to polls for a directory in this state. A member that may bootstrap answers with JSON. Any other
+    /// answers with a text, which the peer shows after this member's URL as the reason for its own wait.
     pub(super) fn describe(&self, directory: &Directory) {
-        *self.answer.lock() = match directory {
+        let answer = match directory {
             Directory::Empty { .. } if self.config.cluster.joins_existing => {
                 "it has no data either, and --initial-cluster-state=existing forbids a new cluster; so does --standby, \
                  so leave a standby out of the founders' --initial-cluster"
@@ -122,5 +141,6 @@ impl StartupResponder {
             Directory::RestoreInterrupted => "its restore was cut short".to_owned(),
             _ => "its data is corrupt, or it was removed".to_owned(),
         };
+        *self.answer.lock() = answer;
     }
 }

@@ -1,0 +1,146 @@
+//! Gives an empty data directory its first data: by a bootstrap, a join or a restore.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use kuorum_backup::restore_input;
+use kuorum_base::warn;
+use kuorum_config::{Config, RestoreConfig};
+use kuorum_member::flags;
+use kuorum_member::member_state::Phase;
+use kuorum_state::cluster::{ClusterId, MemberIdentity};
+
+use super::Start;
+use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
+use crate::open;
+use crate::peers::{QUICK_TIMEOUT, joining, poll};
+use crate::plan::{Backups, Peer, Plan};
+use crate::restore::{self, AutomaticBump, FirstRestore};
+
+/// How long an initial member still answers polls before it bootstraps. The others would otherwise wait for the end of
+/// its restore.
+const BOOTSTRAP_LINGER: Duration = Duration::from_millis(750);
+
+impl Start<'_> {
+    /// Executes a plan for an empty directory. A restore writes a store and a WAL. Any other plan writes only an empty
+    /// WAL with the member's ids. Does nothing if the directory has a WAL by now.
+    pub(super) fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
+        let dir = MemberDir::of(config);
+        if dir.has(Marker::Agreement) {
+            warn!("auto-join: founding a new cluster, since no founder had data", restores = config.restore.is_some());
+            std::thread::sleep(BOOTSTRAP_LINGER);
+        }
+
+        let _lock = dir.lock(LOCK_TIMEOUT)?;
+        if dir.has_wal()? {
+            // A volume was mounted, or another process was faster.
+            return Ok(());
+        }
+
+        self.set_has_made_data(true);
+        self.parts.state.update(|state| {
+            state.phase = Phase::Starting;
+            state.wait_report = None;
+        });
+
+        if let Plan::Restore { running } = plan
+            && let Some(from) = &config.restore
+        {
+            return self.restore(config, from, *running);
+        }
+        let identity = choose_identity(config, plan)?;
+        write_empty_wal(config, &dir, plan, identity)?;
+
+        // A member that joins takes over the history of its peers.
+        match plan {
+            Plan::JoinAsAdded => known_peers::inherit_history(&dir, &poll::poll(config, QUICK_TIMEOUT)?)?,
+            Plan::JoinRestored(_) => known_peers::inherit_history(&dir, peers)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Restores the data of `--restore-from`. `running` is the cluster that the peers already run, if any.
+    ///
+    /// A restore that would create a cluster which is behind its own backups is undone. That is not an error: the next
+    /// plan waits, and says why.
+    fn restore(&mut self, config: &Config, from: &RestoreConfig, running: Option<ClusterId>) -> Result<()> {
+        if self.parts.options.restore_settings.is_some() && !restore_input::is_plugin(&from.file) {
+            bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
+        }
+
+        let recorded = MemberDir::of(config).high_water();
+        let mut bump = None;
+        if self.parts.options.has_automatic_bump {
+            let highest_known = (self.parts.highest_backed_up)().max(recorded.revision);
+            bump = Some(AutomaticBump { highest_known, running });
+        }
+
+        // Only later backups stop a restore. A target that can't be read does not, since it may be lost too.
+        let survey = self.parts.survey_backups;
+        let is_stale = |restored| running.is_none() && matches!(survey(Some(restored)), Backups::AheadOfRestore(_));
+        let guards = FirstRestore { running, bump, is_stale: &is_stale };
+        self.stale_restore = restore::at_first_start(config, from, guards, self.parts.download)?;
+
+        // The next plan must compare the backups with this restore, and not use an earlier listing.
+        self.backups = None;
+        if self.stale_restore.is_some() {
+            self.set_has_made_data(false);
+        }
+        Ok(())
+    }
+
+    /// Records whether the data in the directory was made by this start. Only such data is removed if the start fails.
+    fn set_has_made_data(&mut self, has_made_data: bool) {
+        self.has_made_data = has_made_data;
+        if let Some(first_start) = &mut self.first_start {
+            first_start.has_made_data = has_made_data;
+        }
+    }
+}
+
+/// Returns the cluster id and the member id with which a member without data starts under this plan. A member that was
+/// added with `member add` gets them from its peers. Any other takes its member id from the flags.
+fn choose_identity(config: &Config, plan: &Plan) -> Result<MemberIdentity> {
+    if *plan == Plan::JoinAsAdded {
+        return joining::fetch_identity(config);
+    }
+
+    let initial_member = flags::identity_from_flags(config);
+    if let Plan::JoinRestored(cluster_id) = plan
+        && let Some(from) = &config.restore
+    {
+        warn!(
+            "the other members have restored the cluster already; this one gets their data, and reads no backup",
+            "restore-from" = from.file,
+            "cluster-id" = cluster_id.to_string()
+        );
+        return Ok(MemberIdentity { cluster_id: *cluster_id, ..initial_member });
+    }
+    Ok(initial_member)
+}
+
+/// Sets any leftover store aside, writes the markers that the plan needs, and then creates an empty WAL with these ids.
+/// The caller holds the lock of the directory, and has checked that it has no WAL.
+fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: MemberIdentity) -> Result<()> {
+    dir.clear_stores()?;
+    dir.remove(Marker::ForcedOut)?;
+
+    match plan {
+        Plan::JoinRestored(_) => open::record_initial_member(config, dir)?,
+        Plan::Found if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
+        _ => {}
+    }
+    if config.cluster.force_new {
+        warn!(
+            "--force-new-cluster finds no data, and founds an empty cluster; check --data-dir",
+            path = dir.wal_dir().to_owned()
+        );
+    }
+
+    let options = flags::log_options(config);
+    let wal = restore::make_empty_wal(dir.wal_dir(), dir::new_wal_metadata(identity), options)?;
+    // The next inspection opens the WAL again.
+    drop(wal);
+    Ok(())
+}

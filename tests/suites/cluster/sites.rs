@@ -250,5 +250,5 @@ async fn a_standby_founds_no_cluster() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 2, &["--auto-join"]);
     cluster.members[1].flags.push("--standby".to_owned());
     cluster.members.iter_mut().for_each(Member::start);
-    cluster.members[0].wait_for_log("leave a standby out of the founders' --initial-cluster");
+    cluster.members[0].wait_for_log("leave a standby out of the initial members' --initial-cluster");
 }

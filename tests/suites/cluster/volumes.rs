@@ -236,7 +236,7 @@ async fn members_without_volumes_found_nothing_beside_a_survivor_of_another_toke
         member.start();
     }
     for member in &mut cluster.members[1..] {
-        member.wait_for_log("a founding would make a second cluster");
+        member.wait_for_log("A bootstrap here would make a second cluster");
         swap(member.data_dir(), &member.home().join("hidden"), &member.home().join("volume"));
     }
     for member in &mut cluster.members[1..] {

@@ -175,7 +175,7 @@ async fn a_member_restores_from_the_plugin_that_its_backups_were_copied_to() {
     fs::write(download.with_file_name("restoring"), "7").unwrap();
     let restoring = std::mem::take(&mut member.flags);
     member.start();
-    member.wait_for_log("a restore into this directory was cut short");
+    member.wait_for_log("a restore into this directory was interrupted");
     member.kill();
 
     member.flags = [restoring, vec![format!("--restore-settings={settings}")]].concat();

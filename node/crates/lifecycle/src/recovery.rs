@@ -75,13 +75,15 @@ pub fn bootstrap_store(
 pub fn members(store: &Store) -> Result<Members> {
     let level = Level::of_store(store)?;
 
-    let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store names no members; restore it")?;
+    let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store has no member list; restore a backup")?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members = Members::from_records(&record, removed.as_deref())
-        .context("the store's member list can't be read; restore it")?;
+        .context("the store's member list can't be read; restore a backup")?;
 
     let versions = store.sys_get(cluster::VERSIONS_KEY)?;
-    members.recover_versions(versions.as_deref()).context("the store's versions can't be read; restore it")?;
+    members
+        .recover_versions(versions.as_deref())
+        .context("the store's record of member versions can't be read; restore a backup")?;
     members.set_level(level);
     Ok(members)
 }

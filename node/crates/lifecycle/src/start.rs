@@ -46,7 +46,7 @@ const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a listing of the backup target is reused.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a start needs from the server.
+/// The settings and functions that a start gets from the server.
 pub struct StartParts<'a> {
     pub config: &'a Config,
     pub options: &'a Options,
@@ -115,7 +115,7 @@ struct Start<'a> {
     startup_responder: &'a StartupResponder,
     /// The last inspection of the directory. `None` if it has to be repeated.
     inspection: Option<Inspection>,
-    /// What this start has created, and removes again if it fails. `None` if the directory was in use before.
+    /// The directories that this start has created, and removes if it fails. `None` if they were in use before.
     first_start: Option<FirstStart>,
     /// Whether this start has given the member its first data, by a bootstrap, a join or a restore.
     has_made_data: bool,
@@ -324,8 +324,8 @@ fn poll_other_site(inspection: &Inspection, peers: &mut Vec<Peer>) -> Result<()>
             && is_last_poll
         {
             warn!(
-                "the standby does not answer, so this member can't tell whether the cluster has failed over to it; if \
-                 it has, stop this member",
+                "the standby does not answer, so this member does not know whether the cluster has failed over to it. \
+                 If you did a failover, stop this member",
                 reason = format!("{}: {reason}", peer.url)
             );
         }

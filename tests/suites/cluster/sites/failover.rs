@@ -277,7 +277,7 @@ async fn voters_that_return_empty_found_no_second_cluster() {
     }
     cluster.members[STANDBY].kill();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(cluster.members.iter().all(|member| member.log().matches("founding a new cluster").count() <= 1));
+    assert!(cluster.members.iter().all(|member| member.log().matches("bootstrapping a new cluster").count() <= 1));
     assert!(!cluster.client(0).has_leader().await);
 }
 

@@ -9,7 +9,7 @@ use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 use super::situation::{FoundBackups, Shortage};
 
-const REBUILD: &str = "`kuorum member rebuild` with the flags that it is started with";
+const REBUILD: &str = "`kuorum member rebuild` with the member's usual flags";
 
 /// A member's directories, as its flags name them.
 #[derive(Default)]
@@ -149,7 +149,7 @@ impl WaitReason {
     /// Returns the message of the log line, whose fields have the reason and the remedy.
     pub fn headline(&self) -> &'static str {
         match self {
-            Self::InitialMembers { .. } => "auto-join: waiting for a running member, or for all founders",
+            Self::InitialMembers { .. } => "auto-join: waiting for a running member, or for all initial members",
             Self::NoLeader { .. } => "auto-join: waiting for a leader with a quorum to add this member",
             Self::OtherHistory { .. }
             | Self::ForcedOut { .. }
@@ -179,7 +179,7 @@ impl WaitReason {
             found.place = "its backup target".to_owned();
         }
         if let Self::UnreadableBackups { reason } = &mut public {
-            *reason = "its backup target can't be read, and its log says why".to_owned();
+            *reason = "the backup target can't be read; this member's log says why".to_owned();
         }
         public
     }
@@ -194,63 +194,64 @@ impl WaitReason {
     #[expect(clippy::too_many_lines, reason = "a table with one text for each variant")]
     fn reason(&self, names: &DirNames) -> String {
         let dir = &names.data_dir;
+
         match self {
-            Self::InitialMembers { answers, caller } => {
-                let caller = caller.iter().map(|from| format!("a member of a cluster calls from {from}"));
-                let reasons = Vec::from_iter(caller.chain((!answers.is_empty()).then(|| answers.clone())));
-                if reasons.is_empty() { "no founder has data".to_owned() } else { reasons.join("; ") }
-            }
-            Self::NoLeader { answers } => format!("no leader with a quorum adds it: {answers}"),
+            Self::InitialMembers { answers, caller } => initial_members_reason(answers, caller.as_deref()),
+            Self::NoLeader { answers } => format!("no leader with a quorum has added this member yet: {answers}"),
             Self::OwnBackups(FoundBackups { place, newest }) => {
                 format!("no member has data, but this cluster has backups: {place} has {newest}")
             }
             Self::StaleRestore(FoundBackups { place, newest }) => format!(
-                "{dir} has no data, and --restore-from would bring back an old state: this cluster was restored \
-                 before, and {place} has {newest}"
+                "{dir} has no data, and --restore-from would bring back an old state. This restore was already done, \
+                 and the cluster has newer backups: {place} has {newest}"
             ),
             Self::ListedElsewhere { url, others, .. } => format!(
-                "{dir} has no data, and the member at {url} has this one in its cluster {others}: a founding would \
-                 make a second cluster"
+                "{dir} has no data, but the member at {url} lists this member in cluster {others}. A bootstrap here \
+                 would make a second cluster"
             ),
             Self::OtherInitialMembers { url, others, .. } => format!(
-                "--initial-cluster names the member at {url}, but that one is in cluster {others}, which does not have \
-                 this member"
+                "--initial-cluster names the member at {url}, but that member is in cluster {others}, which does not \
+                 include this member"
             ),
             Self::ForeignVolume { url, cluster } => format!(
-                "{dir} is the data of a member at other peer URLs, and of another history than cluster {cluster}, \
-                 whose member at {url} counts on this machine"
+                "the wrong volume may be attached: {dir} has the data of a member at other peer URLs. The member at \
+                 {url} counts on this machine for cluster {cluster}, which is of another history. The data is kept"
             ),
-            Self::UnreadableBackups { reason } => format!("it can't tell whether this cluster has backups: {reason}"),
+            Self::UnreadableBackups { reason } => {
+                format!("this member has no data, and can't check whether its cluster has backups: {reason}")
+            }
             Self::TwoClusters { urls: [one, other] } => {
-                format!("the members at {one} and {other} are of different clusters")
+                format!("the members at {one} and {other} are in different clusters, so this member joins neither")
             }
             Self::OtherHistory { url, cluster, revision } => format!(
                 "the member at {url} is of another history than the data in {dir}: its cluster {cluster}{} comes from \
-                 another founding or restore",
+                 another bootstrap or restore. The data of both is kept",
                 revision.map_or_else(String::new, |revision| format!(", at revision {revision},"))
             ),
             Self::ForcedOut { url } => format!(
-                "this member has been permanently removed from the cluster of {url} by --force-new-cluster, and {dir} \
-                 may have writes which that cluster lacks"
+                "this member has been permanently removed from the cluster of {url} by --force-new-cluster. The data \
+                 in {dir} is kept, and may have writes that are missing in that cluster"
             ),
             Self::Dropped => format!(
                 "this member has been permanently removed from its cluster by --force-new-cluster on another member, \
-                 so it stays out of Raft; {dir} may have writes which that cluster lacks"
+                 so it stays out of Raft. The data in {dir} is kept, and may have writes that are missing in that \
+                 cluster"
             ),
             Self::Fork { url } => format!(
-                "{dir} has other committed Raft entries than the member at {url}, as after a rollback of machines: \
-                 either side may have the only copy of acknowledged writes"
+                "{dir} has other committed Raft entries than the member at {url}, as after a rollback of disks or \
+                 virtual machines. The data is kept, since either side may have the only copy of acknowledged writes"
             ),
             Self::DroppedQuorum { url } => format!(
-                "the members that --force-new-cluster has dropped still have a quorum, says the one at {url}: both \
-                 sides take writes"
+                "the members that --force-new-cluster dropped still have a quorum, as the member at {url} reports. \
+                 This is a split brain: both sides take writes"
             ),
             Self::RivalQuorum { url, cluster } => format!(
-                "cluster {cluster} has a quorum too, says its member at {url}, and counts this machine as its own: \
-                 both sides take writes"
+                "another cluster, {cluster}, also has a quorum and lists this member's peer URL, as its member at \
+                 {url} reports. This is a split brain: both sides take writes"
             ),
             Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
-                "{finding}; a rebuild keeps that data, and needs {} MiB more in {dir}, where {} are free",
+                "{finding}; there is not enough disk space for a rebuild, which keeps the old data: it needs {} MiB \
+                 in {dir}, and {} MiB are free",
                 needed_bytes.div_ceil(1 << 20),
                 free_bytes >> 20
             ),
@@ -262,39 +263,46 @@ impl WaitReason {
                 format!("{dir}: the member has been permanently removed from the cluster, where it was member {member}")
             }
             Self::SecondCluster { finding } => format!("{dir}: {finding}"),
-            Self::ForceInterrupted => format!("{dir}: a start with --force-new-cluster was cut short"),
-            Self::RestoreInterrupted => format!("{dir}: a restore into this directory was cut short"),
+            Self::ForceInterrupted => {
+                format!("{dir}: a start with --force-new-cluster was interrupted. The data is kept")
+            }
+            Self::RestoreInterrupted => format!("{dir}: a restore into this directory was interrupted"),
             Self::AlreadyBootstrapped(member) => {
                 format!("member {member} has already been bootstrapped, and its data directory {dir} is gone or empty")
             }
-            Self::NotListed(MemberIdentity { cluster_id, member_id }) => {
-                format!("the cluster {cluster_id} runs already, and member {member_id} is none of it")
-            }
+            Self::NotListed(MemberIdentity { cluster_id, member_id }) => format!(
+                "cluster {cluster_id} is already running, and its member list does not have this member ({member_id})"
+            ),
             Self::OtherData { others, local } => format!(
-                "the other members of --initial-cluster began with other data, as cluster {others}, and this one would \
-                 be of cluster {local}"
+                "the other members of --initial-cluster began with other data: they are in cluster {others}, and this \
+                 member would be in cluster {local}"
             ),
             Self::NothingToJoin => {
-                "this member has no data, and --initial-cluster-state is \"existing\", or it has --standby".to_owned()
+                "this member has no data, and must join a running cluster: it has --initial-cluster-state=existing, \
+                 or it has --standby"
+                    .to_owned()
             }
             Self::NothingToForce => format!("--force-new-cluster: {dir} has no data to go on with"),
             Self::QuorumServes { url } => format!(
-                "--force-new-cluster: the cluster has a quorum, says its member at {url}, and may have writes that \
-                 this member lacks. Nothing was changed"
+                "--force-new-cluster is refused: the cluster has a quorum, as its member at {url} reports, and may \
+                 have writes that are missing here. Nothing was changed"
             ),
             Self::VoterCalls { url } => format!(
-                "--force-new-cluster: the voter at {url} does not answer, but still connects to this member, so it \
-                 runs, and may have a quorum. Nothing was changed"
+                "--force-new-cluster is refused: the voter at {url} does not answer, but still connects to this \
+                 member. So that voter is running, and may have a quorum. Nothing was changed"
             ),
             Self::ProbingQuorum { seconds } => {
                 format!("--force-new-cluster first checks for {seconds} s that the other members have no quorum")
             }
-            Self::ForceWasRefused => "--force-new-cluster was refused at an earlier start, since other members were \
-                running, and stays refused. Nothing was changed"
-                .to_owned(),
-            Self::FormerVoter { url } => {
-                format!("the cluster has failed over to its standby at {url}, and no former voter joins by itself")
+            Self::ForceWasRefused => {
+                "--force-new-cluster was refused at an earlier start, since other members were running, and stays \
+                 refused. Nothing was changed"
+                    .to_owned()
             }
+            Self::FormerVoter { url } => format!(
+                "the cluster has failed over to its standby at {url}. This member was a voter before, and no former \
+                 voter joins by itself"
+            ),
         }
     }
 
@@ -303,124 +311,150 @@ impl WaitReason {
     fn remedy(&self, names: &DirNames) -> String {
         let dir = &names.data_dir;
         let salvage = Command::Salvage { file: "./salvaged.db", data_dir: dir, wal_dir: names.wal_dir.as_deref() };
-        let salvage = format!("`{salvage}`");
         let allow_force = Command::RemoveFile { path: &names.force_flag_file };
+
         match self {
             Self::InitialMembers { caller: Some(_), .. } => {
-                "name it in --initial-cluster, or stop it. If it is a standby, \
-                `kuorum status` on it has the steps; once it is stopped, restart this member"
-                    .into()
+                "add the calling member to --initial-cluster, or stop it. If it is a standby, run `kuorum status` on \
+                 it for the steps, and restart this member once the standby is stopped"
+                    .to_owned()
             }
-            Self::InitialMembers { .. } => "start the other members, and check that every volume is mounted; if a \
-                certificate is refused, replace its file, which needs no restart"
-                .into(),
+            Self::InitialMembers { .. } => {
+                "start the other members, and check that every volume is mounted. If a certificate is refused, \
+                 replace its file, which needs no restart"
+                    .to_owned()
+            }
             Self::NoLeader { .. } => {
-                "start the members that have data; `kuorum status` guides through a lost quorum".into()
+                "start the members that have data. If the quorum is lost, run `kuorum status` for the steps".to_owned()
             }
-            Self::OwnBackups(_) => "if the volumes are not mounted, mount them. If they are lost, start all \
-                members with --restore-from. For an empty cluster, give all members a new --initial-cluster-token, or \
-                move the backups away"
-                .into(),
+            Self::OwnBackups(_) => {
+                "if the data volumes are not mounted, mount them. If they are lost, start all members with \
+                 --restore-from. To start an empty cluster instead, give all members a new --initial-cluster-token, \
+                 or move the backups away"
+                    .to_owned()
+            }
             Self::StaleRestore(_) => {
-                "if the volume is only not mounted, mount it. For the newest data, name those backups in \
-                --restore-from, and remove --restore-time, --restore-revision and any earlier --restore-cluster. To go \
-                back to the old state a second time, give all members a new --initial-cluster-token"
-                    .into()
+                "if the data volume is not mounted, mount it. Otherwise, for the newest data, remove --restore-time, \
+                 --restore-revision and any earlier --restore-cluster, and point --restore-from at those backups. To \
+                 restore the old state again, give all members a new --initial-cluster-token"
+                    .to_owned()
             }
             Self::ListedElsewhere { .. } => format!(
-                "if the volume is only not mounted, mount it. If it is lost, stop this member, and run {REBUILD}; \
-                 `kuorum status` guides through a lost quorum. If this is its first start, give all members the same \
-                 --initial-cluster, --initial-cluster-token and --restore-from. If a new cluster is intended, stop \
-                 that member"
+                "if the data volume is not mounted, mount it. If it is lost, stop this member, and run {REBUILD}. If \
+                 the quorum is lost too, run `kuorum status` for the steps. If this is the member's first start, give \
+                 all members the same --initial-cluster, --initial-cluster-token and --restore-from. If you want a \
+                 new cluster, stop the other member"
             ),
             Self::OtherInitialMembers { .. } => {
-                "stop all members, move the data that they have restored away, and start \
-                them with one and the same --initial-cluster, which names them all"
-                    .into()
+                "stop all members, and move their restored data away. Then start them with the same \
+                 --initial-cluster, which must name them all"
+                    .to_owned()
             }
             Self::ForeignVolume { .. } => format!(
-                "stop this member, and attach its own volume. If that is lost and this one is to be reused, run \
-                 {REBUILD}, which sets this data aside"
+                "stop this member, and attach its own volume. If that volume is lost and you want to reuse this one, \
+                 run {REBUILD}, which sets this data aside"
             ),
-            Self::UnreadableBackups { .. } => "make the backups readable, or name another place for them".into(),
-            Self::TwoClusters { .. } => "run `kuorum status` with the endpoints of both, and stop the wrong one".into(),
+            Self::UnreadableBackups { .. } => "make the backup target readable, or configure another one".to_owned(),
+            Self::TwoClusters { .. } => {
+                "run `kuorum status` with the endpoints of both, and stop the wrong one".to_owned()
+            }
             Self::OtherHistory { .. } => format!(
-                "keep both, and compare them with `kuorum status` on all endpoints. Stop the members of the wrong \
-                 history, and mount their real volumes. Without those, run {REBUILD} for each, which sets its data \
+                "compare both sides with `kuorum status` on all endpoints. Then stop the members of the wrong side, \
+                 and mount their correct volumes. If those are lost, run {REBUILD} for each, which sets its data \
                  aside"
             ),
             Self::ForcedOut { .. } => format!(
-                "decide which side is right, and stop the members of the other. Run {REBUILD} for each, which sets its \
-                 data aside"
+                "decide which side is right, and stop the members of the other side. For each of those, run \
+                 {REBUILD}, which sets its data aside"
             ),
             Self::Dropped => format!(
-                "to join the forced cluster, stop this member, run {REBUILD}, which sets its data aside, and start it. \
-                 After a failover, `kuorum status` on the former standby has the exact steps. If this side is the \
-                 right one, follow \"Undo a failover\" or \"Recover from two histories\" in the manual"
+                "to join that cluster, stop this member, run {REBUILD}, and start it again. The rebuild sets its data \
+                 aside. After a failover, run `kuorum status` on the former standby for the exact steps. If this side \
+                 is the right one, follow \"Undo a failover\" or \"Recover from two histories\" in the manual"
             ),
             Self::DroppedQuorum { .. } | Self::RivalQuorum { .. } => {
-                "keep the data of both sides, stop the clients, and follow \"Recover from \
-                two histories\" in the manual. If two clusters are intended, remove this member from the other, and \
-                its members from --initial-cluster here"
-                    .into()
+                "keep the data of both sides, stop the clients, and follow \"Recover from two histories\" in the \
+                 manual. If you want two clusters, remove this member from the other cluster, and remove that \
+                 cluster's members from --initial-cluster here"
+                    .to_owned()
             }
             Self::Fork { .. } => format!(
-                "save this side with {salvage}, and follow \"Recover from two histories\" in the manual. If this side \
-                 is right, stop the other, and this member starts. Otherwise stop this one, and run {REBUILD}, which \
-                 sets its data aside"
+                "save this side's data with `{salvage}`, and follow \"Recover from two histories\" in the manual. If \
+                 this side is right, stop the other side, and this member then starts. Otherwise stop this member, \
+                 and run {REBUILD}, which sets its data aside"
             ),
-            Self::NoRoom { .. } => {
-                format!(
-                    "enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start it \
-                     again"
-                )
-            }
-            Self::Unreadable { .. } => "check the disk; the member reads it again every second".into(),
-            Self::Corrupt { .. } => {
-                format!("to give this member the data of the others, run {REBUILD}, and start it again")
-            }
-            Self::CorruptAlone { .. } | Self::NothingToJoin => format!(
-                "--initial-cluster names no other member that may have the data: name them, or restore a backup, or \
-                 save what is intact with {salvage}"
+            Self::NoRoom { .. } => format!(
+                "enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start the \
+                 member again"
             ),
-            Self::Removed(_) => {
-                format!(
-                    "to run it again, add it anew with `etcdctl member add`, and run {REBUILD}, which sets its data \
-                     aside"
-                )
+            Self::Unreadable { .. } => "check the disk. The member retries the read every second".to_owned(),
+            Self::Corrupt { .. } => format!(
+                "to give this member the data of the others, run {REBUILD}, and start it again. The rebuild sets the \
+                 corrupt data aside"
+            ),
+            Self::CorruptAlone { .. } => format!(
+                "--initial-cluster names no other member that may have the data. If there are other members, add them \
+                 to that flag. Otherwise restore a backup, or save what is intact with `{salvage}`"
+            ),
+            Self::NothingToJoin => {
+                "--initial-cluster names no other member: add the members of the running cluster to that flag. If \
+                 there are none, restore a backup"
+                    .to_owned()
             }
+            Self::Removed(_) => format!(
+                "to run this member again, add it with `etcdctl member add`, and then run {REBUILD}, which sets its \
+                 data aside"
+            ),
             Self::SecondCluster { .. } => format!(
-                "put the original data directory in the place of this one, if you have it. Otherwise run {REBUILD}, \
-                 which sets this data aside, and start it again. If the others have no quorum, start one of them with \
-                 --force-new-cluster first. If a new cluster is intended, stop the others, and start this member once \
-                 with --force-new-cluster"
+                "if you have the original data directory, put it in place of this one. Otherwise run {REBUILD}, which \
+                 sets this data aside, and start this member again. If the other members have no quorum, first start \
+                 one of them with --force-new-cluster. If you want a new cluster, stop the other members, and start \
+                 this one once with --force-new-cluster"
             ),
             Self::ForceInterrupted => format!(
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
                  `{allow_force}`, and start with --force-new-cluster again"
             ),
-            Self::RestoreInterrupted => "restore again, with --restore-from".into(),
+            Self::RestoreInterrupted => "restore again, with --restore-from".to_owned(),
             Self::AlreadyBootstrapped(member) => format!(
-                "put the directory back, or run {REBUILD}. By hand: run `{}`, add it anew with `etcdctl member add`, \
-                 and start it with --initial-cluster-state=existing",
+                "put the directory back, or run {REBUILD}. To do that by hand, run `{}`, add the member again with \
+                 `etcdctl member add`, and start it with --initial-cluster-state=existing",
                 Command::MemberRemove { id: member.0 }
             ),
             Self::NotListed(_) => {
-                "add it anew (member add), then start it with --initial-cluster-state=existing".into()
+                "add this member with `etcdctl member add`, then start it with --initial-cluster-state=existing"
+                    .to_owned()
             }
             Self::OtherData { .. } => {
-                "start all members of a new cluster with the same --restore-from, or all without it".into()
+                "start all members of a new cluster with the same --restore-from, or all without it".to_owned()
             }
-            Self::NothingToForce => "give the data directory of a member that has survived".into(),
+            Self::NothingToForce => "set --data-dir to the directory of a member that still has its data".to_owned(),
             Self::QuorumServes { .. } | Self::VoterCalls { .. } | Self::ForceWasRefused => format!(
-                "start this member without that flag. To force it anyway, make sure that the others are stopped or \
-                 lost, run `{allow_force}`, and start it with the flag again"
+                "start this member without --force-new-cluster. To force it anyway, make sure that the other members \
+                 are stopped or lost, run `{allow_force}`, and start it with the flag again"
             ),
-            Self::ProbingQuorum { .. } => "wait; the start goes on by itself".into(),
+            Self::ProbingQuorum { .. } => "wait: the start continues by itself".to_owned(),
             Self::FormerVoter { .. } => format!(
-                "once this site is reliable again, stop this member, run {REBUILD}, and start it. `kuorum status` on \
-                 the former standby has the exact steps"
+                "once this site is reliable again, stop this member, run {REBUILD}, and start it. For the exact \
+                 steps, run `kuorum status` on the former standby"
             ),
         }
     }
+}
+
+/// Returns the reason of [`WaitReason::InitialMembers`]: the running member that has dialled this one, if any, and then
+/// the `answers` of the peers that do not wait.
+fn initial_members_reason(answers: &str, caller: Option<&str>) -> String {
+    let mut reasons = Vec::new();
+    if let Some(address) = caller {
+        reasons.push(format!("a member of an existing cluster is calling from {address}"));
+    }
+    if !answers.is_empty() {
+        reasons.push(answers.to_owned());
+    }
+
+    if reasons.is_empty() {
+        return "no initial member has data".to_owned();
+    }
+    reasons.join("; ")
 }

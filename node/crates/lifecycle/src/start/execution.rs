@@ -65,7 +65,7 @@ impl Start<'_> {
             }
             Plan::Agree => {
                 MemberDir::of(config).write(Marker::Agreement, "")?;
-                info!("auto-join: no founder has data; waiting until all have seen that");
+                info!("auto-join: no initial member has data; waiting until all of them have confirmed that");
                 Ok(Step::Waited)
             }
             Plan::FinishRebuild(identity) => {
@@ -90,7 +90,10 @@ impl Start<'_> {
             rebuild::Outcome::NotAdded(answers) => return Ok(self.pause(&WaitReason::NoLeader { answers }, inspection)),
         };
         if let Some(reason) = reason {
-            warn!("the data is corrupt or was removed, and is rebuilt from the other members", error = reason);
+            warn!(
+                "this member can't use its data, and is rebuilt from the other members; the old data is set aside",
+                error = reason
+            );
         }
         info!("this member has a new id", "local-member-id" = member.to_string());
 
@@ -123,8 +126,8 @@ impl Start<'_> {
             && !self.has_made_data
         {
             warn!(
-                "--restore-from is ignored, since this member has data: remove the flag if the restore is done; \
-                 to restore, take the steps of \"Restore a cluster\" in the manual",
+                "--restore-from is ignored, since this member has data. If the restore is done, remove the flag. \
+                 To replace the data, follow \"Restore a cluster\" in the manual",
                 "restore-from" = from.file
             );
         }

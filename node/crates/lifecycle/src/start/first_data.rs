@@ -27,7 +27,10 @@ impl Start<'_> {
     pub(super) fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
         let dir = MemberDir::of(config);
         if dir.has(Marker::Agreement) {
-            warn!("auto-join: founding a new cluster, since no founder had data", restores = config.restore.is_some());
+            warn!(
+                "auto-join: bootstrapping a new cluster, since no initial member had data",
+                restores = config.restore.is_some()
+            );
             std::thread::sleep(BOOTSTRAP_LINGER);
         }
 
@@ -66,7 +69,10 @@ impl Start<'_> {
     /// plan waits, and says why.
     fn restore(&mut self, config: &Config, from: &RestoreConfig, running: Option<ClusterId>) -> Result<()> {
         if self.parts.options.restore_settings.is_some() && !restore_input::is_plugin(&from.file) {
-            bail!("--restore-settings is for a backup-target plugin, and {} is not one", from.file.display());
+            bail!(
+                "--restore-settings is for a backup-target plugin, and {} is not one: remove --restore-settings",
+                from.file.display()
+            );
         }
 
         let recorded = MemberDir::of(config).high_water();
@@ -111,7 +117,7 @@ fn choose_identity(config: &Config, plan: &Plan) -> Result<MemberIdentity> {
         && let Some(from) = &config.restore
     {
         warn!(
-            "the other members have restored the cluster already; this one gets their data, and reads no backup",
+            "the other members have restored the cluster already; this member gets their data, and reads no backup",
             "restore-from" = from.file,
             "cluster-id" = cluster_id.to_string()
         );
@@ -133,7 +139,7 @@ fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: Memb
     }
     if config.cluster.force_new {
         warn!(
-            "--force-new-cluster finds no data, and founds an empty cluster; check --data-dir",
+            "--force-new-cluster finds no data, and bootstraps an empty cluster; check --data-dir",
             path = dir.wal_dir().to_owned()
         );
     }

@@ -59,7 +59,10 @@ impl Start<'_> {
         let bump_revision = self.revisions_to_bump(&data, inspection, known)?;
 
         if self.is_repetition(&data, inspection)? && bump_revision == 0 {
-            warn!("--force-new-cluster and --notify-clients have acted before, and are ignored: remove them");
+            warn!(
+                "--force-new-cluster and --notify-clients were applied at an earlier start, and are ignored: remove \
+                 them"
+            );
             return self.serve(Opened { location, data });
         }
 
@@ -116,7 +119,10 @@ impl Start<'_> {
     pub(super) fn record_refusal(&mut self, dir: &MemberDir, wait_reason: &WaitReason) {
         while let Err(error) = dir.set_force_flag(ForceFlag::Refused) {
             let reason = format!("{error}; {}", wait_reason.text(&dir.names()));
-            self.log.say("the member waits, since it can't record that its start is refused", reason);
+            self.log.say(
+                "the member waits, since it can't record on disk that --force-new-cluster is refused; check the disk",
+                reason,
+            );
             std::thread::sleep(DISK_RETRY_DELAY);
         }
     }

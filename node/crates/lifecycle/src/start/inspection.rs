@@ -33,7 +33,7 @@ pub struct Opened {
     pub data: DataDir,
 }
 
-/// What one inspection of the data directory has found.
+/// The result of one inspection of the data directory.
 pub(super) struct Inspection {
     pub(super) directory: Directory,
     /// The flags, with the directory that has the files, and with the members that discovery has found.
@@ -154,7 +154,7 @@ impl Inspection {
             }
             // With --force-new-cluster no other member has the data, so it is opened in spite of the marker.
             if let Directory::Corrupt { finding, .. } = marked {
-                warn!("the data is corrupt", corruption = finding);
+                warn!("the data is corrupt, but --force-new-cluster opens it anyway", corruption = finding);
             }
         }
 
@@ -220,8 +220,10 @@ impl Inspection {
         if !has_store && self.config.restore.is_some() && dir.has_used_wal()? {
             let data = dir.data_dir().display();
             let wal = dir.wal_dir().display();
-            let finding =
-                format!("{data} has no data, and {wal} has a member's WAL: for a new cluster, move the WAL away");
+            let finding = format!(
+                "{data} has no data, and {wal} has a member's WAL, which a restore does not overwrite: for a new \
+                 cluster, move the WAL away"
+            );
             return Err(CorruptionError(finding).into());
         }
         Ok(None)
@@ -251,8 +253,8 @@ impl Inspection {
         self.force_flag = dir.force_flag()?;
         if self.force_flag == ForceFlag::Spent {
             warn!(
-                "--force-new-cluster is ignored, since it has acted before: remove the flag; to force this member \
-                 again, stop it, and delete this file",
+                "--force-new-cluster is ignored, since it was applied at an earlier start: remove the flag. To force \
+                 this member again, stop it, and delete this file",
                 file = dir.force_flag_file()
             );
             self.config.cluster.force_new = false;
@@ -313,7 +315,7 @@ pub fn mark_if_corrupt(config: &Config, error: anyhow::Error) -> anyhow::Error {
 pub fn exit_if_opening(panic: &str) {
     let Some(config) = OPENING.try_lock().and_then(|opening| opening.clone()) else { return };
     let dir = MemberDir::of(&config);
-    let cause = format!("the engine fails while it opens the store: {panic}");
+    let cause = format!("the storage engine failed to open the store: {panic}");
     let finding = format!("{}: {cause}", dir.data_dir().display());
 
     let wait_reason = if known_peers::has_others(&config) {

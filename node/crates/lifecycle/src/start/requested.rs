@@ -53,7 +53,7 @@ pub fn run_if_requested(parts: &StartParts<'_>) -> Result<Option<Opened>> {
                 return Err(error);
             }
 
-            warn!("the forced start has failed; the member starts as usual", error = format!("{error:#}"));
+            warn!("the forced start failed; the member starts as usual", error = format!("{error:#}"));
             request.save(&dir, Progress::Refused(refusal_for_operator(&error)))?;
             Ok(None)
         }

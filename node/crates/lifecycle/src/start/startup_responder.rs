@@ -126,8 +126,8 @@ impl StartupResponder {
     pub(super) fn describe(&self, directory: &Directory) {
         let answer = match directory {
             Directory::Empty { .. } if self.config.cluster.joins_existing => {
-                "it has no data either, and --initial-cluster-state=existing forbids a new cluster; so does --standby, \
-                 so leave a standby out of the founders' --initial-cluster"
+                "it has no data either, and may not bootstrap a cluster, since it has --initial-cluster-state=existing \
+                 or --standby; leave a standby out of the initial members' --initial-cluster"
                     .to_owned()
             }
             Directory::Empty { has_agreed } => {
@@ -136,9 +136,9 @@ impl StartupResponder {
                 serde_json::to_string(&initial_member).expect("numbers and texts are always JSON")
             }
             Directory::InConflict(..) => "its Raft log conflicts with a leader's".to_owned(),
-            Directory::Dropped(_) => "--force-new-cluster has dropped it".to_owned(),
+            Directory::Dropped(_) => "--force-new-cluster on another member has dropped it".to_owned(),
             Directory::Intact(_) => "it is starting".to_owned(),
-            Directory::RestoreInterrupted => "its restore was cut short".to_owned(),
+            Directory::RestoreInterrupted => "its restore was interrupted".to_owned(),
             _ => "its data is corrupt, or it was removed".to_owned(),
         };
         *self.answer.lock() = answer;

@@ -318,7 +318,7 @@ async fn trouble_is_told_and_corruption_is_found() {
         // A truncated file is not a backup, and the remaining ones must not pass for the complete set.
         std::fs::write(file, &whole[..whole.len() - 1]).unwrap();
         let found = verify();
-        assert!(!found.success && found.stderr.contains("is damaged"), "{}: {found:?}", file.display());
+        assert!(!found.success && found.stderr.contains("is corrupt"), "{}: {found:?}", file.display());
         for _ in 0..4 {
             let mut flipped = whole.clone();
             flipped[usize::try_from(random.below(whole.len() as u64)).unwrap()] ^= 1 << random.below(8);

@@ -115,7 +115,7 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     // Clients have seen the revisions of the new cluster, which are higher than the restored one.
     assert!(advice.contains("--notify-clients"), "{advice}");
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &[]);
-    assert!(!refused.success && refused.stderr.contains("name one by --cluster"), "{refused:?}");
+    assert!(!refused.success && refused.stderr.contains("Choose one: --cluster"), "{refused:?}");
     let history = advice.split_once("--restore-cluster=").unwrap().1.split_once(';').unwrap().0;
     assert_eq!(target.value(&["--cluster", history]).await, "restored");
 

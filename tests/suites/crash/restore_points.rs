@@ -285,7 +285,7 @@ async fn a_gap_is_filled_from_the_wal_or_else_reported() {
     eventually!(every = POLL, has_metric(&member, "kuorum_backup_gaps_total 1"), "no gap is counted");
     eventually!(every = POLL, member.log().contains("there is a gap in the backups"), "no gap is logged");
     let said = kuorum(&["backup", "list", "--endpoints", &member.endpoint()]).stderr;
-    assert!(said.starts_with(&format!("There is a gap: no moment between revision {before} at ")), "{said}");
+    assert!(said.starts_with(&format!("There is a gap: no point in time between revision {before} at ")), "{said}");
     assert_eq!(target.value(&["--revision", &before]).await, "before");
     assert!(!target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]).success);
 }
@@ -376,7 +376,11 @@ async fn lost_backups_are_reported_without_a_quorum() {
 async fn check_two_histories(target: &Target, revision: i64, values: [&str; 2]) {
     let revision = revision.to_string();
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &revision]);
-    let names = refused.stderr.trim().split_once("such as ").and_then(|(_, names)| names.split_once(" or "));
+    let names = refused
+        .stderr
+        .trim()
+        .split_once("Choose one: --cluster ")
+        .and_then(|(_, names)| names.split_once(", or --cluster "));
     let Some((one, other)) = names.filter(|_| !refused.success) else { panic!("{refused:?}") };
     for (label, value) in [one, other].into_iter().zip(values) {
         let (name, _) = label.split_once(" (members ").unwrap();
@@ -416,7 +420,7 @@ async fn two_restores_of_one_revision_are_two_histories() {
     assert_eq!(target.value(&[]).await, "third");
     let said = |flags| target.restore(&Member::new(&Subject::kuorum(), &[]), flags).stderr;
     assert!(said(&[]).contains("there are backups of several clusters; name another one"));
-    assert!(said(&["--cluster", "abc"]).contains("no backup is of cluster abc"));
+    assert!(said(&["--cluster", "abc"]).contains("there is no backup of cluster abc"));
 }
 
 #[tokio::test]

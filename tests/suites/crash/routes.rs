@@ -145,7 +145,7 @@ async fn a_rehearsal_in_the_same_target_is_never_restored_in_place_of_production
     rehearsal.kill();
 
     let refused = target.restore(&[]);
-    assert!(refused.refusal().contains("name one by --restore-cluster"), "{refused:?}");
+    assert!(refused.refusal().contains("Choose one: --restore-cluster"), "{refused:?}");
     assert!(refused.refusal().contains(&format!("{:x}", header.cluster_id)), "{refused:?}");
 }
 

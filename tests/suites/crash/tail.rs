@@ -81,7 +81,10 @@ async fn a_restore_has_the_writes_since_the_last_backup() {
     fs::write(&file, bytes).unwrap();
     assert!(kuorum(&verify).stderr.contains("-tail-"));
     let refused = target.restore(&member, &[&identity]);
-    assert!(!refused.success && refused.stderr.contains(&format!("before it, add --revision {first}")), "{refused:?}");
+    assert!(
+        !refused.success && refused.stderr.contains(&format!("before that, add --revision {first}")),
+        "{refused:?}"
+    );
 }
 
 #[tokio::test]

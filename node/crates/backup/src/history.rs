@@ -1,16 +1,24 @@
 //! How the backups in a target are related. No other module decides that, and nothing here does I/O.
 //!
-//! The words are those of the crate `lifecycle`. A *history* is all data that goes back to one founding, and a restore
-//! founds a cluster too. A history *forks* when a data directory is rolled back or copied, and with
-//! `--force-new-cluster`. Each side of a fork is a *branch*, and a history that has not forked has one.
+//! # Terms
 //!
-//! Each backup names its branch, see [`origin`], and each member finds the one that it [continues](continuation). Two
-//! branches of a cluster id share a history if they name a common data directory, or the same [`Bootstrap::began_ms`].
+//! [`crate::decision`] defines *chain*, *tail segment* and *marker*. These terms are those of the crate `lifecycle`:
 //!
-//! A branch that began with a restore or a forced start names its parent, see [`lineage`].
+//! - A *history* is all data that goes back to one bootstrap. A restore bootstraps a cluster too.
+//! - A history *forks* when a data directory is rolled back or copied, and with `--force-new-cluster`.
+//! - A *branch* is one side of a fork, and has one Raft log. A history that has not forked has one branch.
+//! - The *parent* of a branch is the branch whose data it began with, by a restore or a forced start, see [`lineage`].
+//! - A *rival* of a branch is another branch that may have the real data instead.
+//! - A *rehearsal* is a cluster that was restored as a test, and that writes to the same target as the real one.
 //!
-//! A history that began empty continues no other. Its backups are the newest, but the data may be in the earlier ones.
-//! Nor does a branch continue one that has written since it began. Both have been alive then, as with a rehearsal.
+//! # Invariants
+//!
+//! 1. Each backup belongs to one branch, see [`origin`], and no chain mixes two branches.
+//! 2. A member [continues](continuation) no branch that is known to differ from its own Raft log.
+//! 3. Two branches of a cluster id share a history if they name a common data directory, or the same
+//!    [`Bootstrap::began_ms`].
+//! 4. A history that began empty continues no other. Its backups are the newest, but the data may be in earlier ones.
+//! 5. A branch does not continue one that has written since it began. Both were alive then, as with a rehearsal.
 
 pub(crate) mod continuation;
 pub(crate) mod lineage;
@@ -41,20 +49,22 @@ const EMPTY_REVISION: i64 = 1;
 pub(crate) struct Branch {
     pub(crate) id: u64,
     pub(crate) cluster: u64,
-    /// The most advanced backup or piece.
+    /// The most advanced backup or tail segment.
     pub(crate) newest: ExistingBackup,
     /// The id of the newest verification marker.
     pub(crate) marker: Option<String>,
     /// Each [`Bootstrap::initial_member`]. Empty if older builds have taken all full backups.
     pub(crate) initial_members: BTreeSet<u32>,
-    /// The dates of its backups and pieces, sorted.
+    /// The dates of its backups and tail segments, sorted.
     dates_ms: Vec<u64>,
+    /// The Unix time at which its history began. Without a record of that, the date of its first backup.
     began_ms: u64,
     beginning: Option<Beginning>,
+    /// The ids of its members' data directories, see [`BackupOrigin::members`].
     directories: BTreeSet<u32>,
     pub(crate) parent: Option<Parent>,
     names: MemberNames,
-    /// It began at this revision or a later one. Only a restore or a revision bump puts that above 0.
+    /// The branch began at this revision or a later one. Only a restore or a revision bump puts that above 0.
     first_revision_min: i64,
 }
 
@@ -76,63 +86,89 @@ impl Branch {
         }
     }
 
+    /// Adds a backup to the summary. `origin` is `None` for the backup of an older build.
     fn add(&mut self, backup: &ExistingBackup, origin: Option<BackupOrigin>) {
         if backup.order() > self.newest.order() {
             self.newest = backup.clone();
         }
         self.dates_ms.push(backup.taken_ms);
+
         // A log entry adds at most one revision.
-        self.first_revision_min = self.first_revision_min.max(backup.revision.saturating_sub_unsigned(backup.index));
+        let revisions_before_log = backup.revision.saturating_sub_unsigned(backup.index);
+        self.first_revision_min = self.first_revision_min.max(revisions_before_log);
+
         let Some(origin) = origin else { return };
         self.directories.extend(origin.members);
         if let Some(parent) = origin.parent {
             self.parent = Some(parent);
             self.first_revision_min = self.first_revision_min.max(parent.bumped_revision());
         }
+
         let Some(Bootstrap { initial_member, beginning, began_ms }) = origin.bootstrap else { return };
+        // The first recorded time replaces the date of the first backup, which only stood in for it.
         self.began_ms = if self.beginning.is_some() { self.began_ms.min(began_ms) } else { began_ms };
         self.beginning = self.beginning.max(Some(beginning));
         self.initial_members.insert(initial_member);
     }
 
-    /// Takes the names of a later object, unless it only had less room.
+    /// Takes the member names from the metadata of a later object, unless fewer of them fitted into that metadata.
     fn add_names(&mut self, meta: &ObjectMeta) {
-        if let Some(names) = MemberNames::of(meta)
-            && (names.count != self.names.count || names.shown.len() >= self.names.shown.len())
-        {
+        let Some(names) = MemberNames::of(meta) else { return };
+        let is_only_shorter = names.count == self.names.count && names.shown.len() < self.names.shown.len();
+        if !is_only_shorter {
             self.names = names;
         }
     }
 
+    /// Adds the branch's tail segments to the summary. Call it once, after all backups were added.
+    fn add_tail(&mut self, segments: &Segments) {
+        if !failpoint::is_enabled(Failpoint::RehearsalSucceeds) {
+            self.dates_ms.extend(segments.of_branch(self.id).map(|segment| segment.taken_ms));
+        }
+        self.dates_ms.sort_unstable();
+
+        if let Some(last) = segments.last(self.id)
+            && !last.is_covered_by(&self.newest)
+        {
+            self.newest = last.as_increment_of(&self.newest.id);
+        }
+    }
+
+    /// Returns the Unix time of the branch's earliest object.
     pub(crate) fn first_ms(&self) -> u64 {
         self.dates_ms[0]
     }
 
+    /// Returns true if the branch's backups name one of these data directories.
     pub(crate) fn has_any_of(&self, directories: &[u32]) -> bool {
         directories.iter().any(|directory| self.directories.contains(directory))
     }
 
+    /// Returns true if the branch's history is known to have begun with a restore.
     pub(crate) fn is_restored(&self) -> bool {
         self.beginning == Some(Beginning::Restored)
     }
 
-    /// Its first and last date. Those in the future count only if it has no other.
+    /// Returns the time from the branch's first object to its last. Dates in the future count only if it has no others.
     fn span_ms(&self, unix_ms: u64) -> RangeInclusive<u64> {
-        let past = self.dates_ms.partition_point(|date_ms| !is_in_future(*date_ms, unix_ms));
-        self.dates_ms[0]..=self.dates_ms[past.max(1) - 1]
+        let past_dates = self.dates_ms.partition_point(|date_ms| !is_in_future(*date_ms, unix_ms));
+        let last = past_dates.saturating_sub(1);
+        self.dates_ms[0]..=self.dates_ms[last]
     }
 
+    /// Returns true if no key was ever written in this branch.
     pub(crate) fn is_empty(&self) -> bool {
         self.newest.revision <= EMPTY_REVISION
     }
 
+    /// Returns true if the two branches go back to the same bootstrap or restore.
     fn shares_history_with(&self, other: &Self) -> bool {
-        self.cluster == other.cluster
-            && (self.began_ms == other.began_ms || !self.directories.is_disjoint(&other.directories))
+        let share_directory = !self.directories.is_disjoint(&other.directories);
+        self.cluster == other.cluster && (self.began_ms == other.began_ms || share_directory)
     }
 }
 
-/// The branches that descend from one founding or one restore.
+/// A history: the branches that descend from one bootstrap or one restore.
 pub(crate) struct BranchTree {
     branches: BTreeSet<u64>,
     /// `None` before the first backup.
@@ -145,7 +181,7 @@ pub(crate) struct BranchTree {
 pub(crate) enum Doubt<'a> {
     /// Both were alive at the same time.
     Overlap { own: &'a Branch, other: &'a Branch },
-    /// It may have lost its data and begun anew.
+    /// The branch `own` may have lost its data and started empty.
     Rival { own: &'a Branch, earlier: &'a Branch },
     /// This backup ends a branch, and is dated in the future. A clock was wrong then, or is wrong now.
     Misdated(&'a ExistingBackup),
@@ -156,31 +192,27 @@ pub(crate) enum Doubt<'a> {
 pub struct Branches(Vec<Branch>);
 
 impl Branches {
-    /// Reads a listing. `cluster` selects one cluster or one branch.
+    /// Summarizes the branches in a listing. `cluster` selects one cluster or one branch.
     pub(crate) fn of(objects: &[ListedObject], cluster: Option<u64>) -> Self {
         let complete = objects.iter().filter(|object| object.is_complete);
-        let metas: BTreeMap<&str, _> = complete.map(|object| (object.meta.id.as_str(), &object.meta)).collect();
-        let marker_of: BTreeMap<&str, &str> = markers(objects).map(|(marker, base)| (base, marker)).collect();
+        let meta_by_id: BTreeMap<&str, _> = complete.map(|object| (object.meta.id.as_str(), &object.meta)).collect();
+        let marker_by_base: BTreeMap<&str, &str> = markers(objects).map(|(marker, base)| (base, marker)).collect();
+
         let mut branches = BTreeMap::new();
         for backup in complete_backups(objects, cluster) {
-            let meta = metas[backup.id.as_str()];
+            let meta = meta_by_id[backup.id.as_str()];
             let branch = branches.entry(backup.branch).or_insert_with(|| Branch::new(meta.cluster, &backup));
             branch.add(&backup, BackupOrigin::of(meta));
             branch.add_names(meta);
-            if let Some(marker) = marker_of.get(backup.id.as_str()) {
+            if let Some(marker) = marker_by_base.get(backup.id.as_str()) {
                 branch.marker = Some((*marker).to_owned());
-                branch.add_names(metas[marker]);
+                branch.add_names(meta_by_id[marker]);
             }
         }
+
         let segments = Segments::of(objects);
         for branch in branches.values_mut() {
-            if !failpoint::is_enabled(Failpoint::RehearsalSucceeds) {
-                branch.dates_ms.extend(segments.of_branch(branch.id).map(|segment| segment.taken_ms));
-            }
-            branch.dates_ms.sort_unstable();
-            if let Some(last) = segments.last(branch.id).filter(|last| !last.is_covered_by(&branch.newest)) {
-                branch.newest = last.as_increment_of(&branch.newest.id);
-            }
+            branch.add_tail(&segments);
         }
         Self(branches.into_values().collect())
     }
@@ -193,122 +225,173 @@ impl Branches {
         self.iter().find(|branch| branch.id == id)
     }
 
-    /// The history of a running cluster, which has these data directories and continues this branch.
+    /// Returns the history of a running cluster, which has these data directories and continues the branch `continued`.
     pub(crate) fn history_of_cluster(&self, cluster: u64, directories: &[u32], continued: u64) -> BranchTree {
-        self.history(|branch| branch.cluster == cluster && (branch.has_any_of(directories) || branch.id == continued))
+        self.history_around(|branch| {
+            branch.cluster == cluster && (branch.has_any_of(directories) || branch.id == continued)
+        })
     }
 
-    fn history(&self, is_member: impl Fn(&Branch) -> bool) -> BranchTree {
-        let (mut members, mut others): (Vec<&Branch>, Vec<&Branch>) = self.iter().partition(|branch| is_member(branch));
+    /// Returns the branches that `is_start` accepts, together with all that share a history with them, directly or
+    /// through other branches.
+    fn history_around(&self, is_start: impl Fn(&Branch) -> bool) -> BranchTree {
+        let (mut related, mut others): (Vec<&Branch>, Vec<&Branch>) = self.iter().partition(|branch| is_start(branch));
+
+        // A breadth-first search, in which `related` is the queue.
         let mut visited = 0;
-        while let Some(member) = members.get(visited).copied() {
-            members.extend(others.extract_if(.., |other| member.shares_history_with(other)));
+        while let Some(branch) = related.get(visited).copied() {
+            related.extend(others.extract_if(.., |other| branch.shares_history_with(other)));
             visited += 1;
         }
+
         BranchTree {
-            branches: members.iter().map(|branch| branch.id).collect(),
-            began_ms: members.iter().map(|branch| branch.began_ms).min(),
-            beginning: members.iter().filter_map(|branch| branch.beginning).max(),
+            branches: related.iter().map(|branch| branch.id).collect(),
+            began_ms: related.iter().map(|branch| branch.began_ms).min(),
+            beginning: related.iter().filter_map(|branch| branch.beginning).max(),
         }
     }
 
-    /// The [`Bootstrap::began_ms`] of a new history. It is later than all that the target has, whatever the clock says.
+    /// Returns the [`Bootstrap::began_ms`] for a new history. It is later than the beginning and the newest object of
+    /// every branch, whatever the clock says.
     pub(crate) fn next_beginning_ms(&self, now_ms: u64) -> u64 {
-        let last_ms = |branch: &Branch| branch.began_ms.max(branch.newest.taken_ms);
-        self.iter().map(|branch| last_ms(branch).saturating_add(1)).fold(now_ms, u64::max)
+        let mut beginning_ms = now_ms;
+        for branch in self.iter() {
+            let last_ms = branch.began_ms.max(branch.newest.taken_ms);
+            beginning_ms = beginning_ms.max(last_ms.saturating_add(1));
+        }
+        beginning_ms
     }
 
-    /// The branch that has written last.
+    /// Returns the id of the branch that wrote last, or `None` if there is no branch.
     pub(crate) fn latest(&self, unix_ms: u64) -> Option<u64> {
-        Some(self.iter().max_by_key(|branch| *branch.span_ms(unix_ms).end())?.id)
+        let latest = self.iter().max_by_key(|branch| *branch.span_ms(unix_ms).end())?;
+        Some(latest.id)
     }
 
-    /// Like [`Self::doubt_of`], for a restore of the newest state.
+    /// Returns the reason why a restore of the newest state may not take the branch `id` unless the user names it.
+    /// Returns `None` if it may.
     pub(crate) fn doubt_of_newest(&self, id: u64, unix_ms: u64) -> Option<Doubt<'_>> {
-        let misdated = self.iter().find(|branch| self.0.len() > 1 && is_in_future(branch.newest.taken_ms, unix_ms));
         let own = self.get(id)?;
-        // The other began after this one had ended, so its dates come from a clock that was behind.
-        let is_successor = |other: &&Branch| other.began_ms > own.began_ms.max(*own.span_ms(unix_ms).end());
-        let successor = || self.iter().filter(|other| !other.is_empty()).find(is_successor);
-        (misdated.map(|branch| Doubt::Misdated(&branch.newest)))
-            .or_else(|| self.doubt_of(id, u64::MAX, unix_ms))
-            .or_else(|| Some(Doubt::Overlap { own, other: successor()? }))
+
+        // Only dates show which of several branches is the newest.
+        let misdated = self.iter().find(|branch| is_in_future(branch.newest.taken_ms, unix_ms));
+        if let Some(misdated) = misdated
+            && self.0.len() > 1
+        {
+            return Some(Doubt::Misdated(&misdated.newest));
+        }
+        if let Some(doubt) = self.doubt_of(id, u64::MAX, unix_ms) {
+            return Some(doubt);
+        }
+
+        // If another branch began after this one had ended, then its dates come from a clock that was behind.
+        let ended_ms = own.began_ms.max(*own.span_ms(unix_ms).end());
+        let successor = self.iter().find(|other| !other.is_empty() && other.began_ms > ended_ms)?;
+        Some(Doubt::Overlap { own, other: successor })
     }
 
-    /// `None` if a restore may take this branch unasked, for the time `at_ms` within it.
+    /// Returns the reason why a restore to the time `at_ms` may not take the branch `id` unless the user names it.
+    /// Returns `None` if it may.
     pub(crate) fn doubt_of(&self, id: u64, at_ms: u64, unix_ms: u64) -> Option<Doubt<'_>> {
         let own = self.get(id)?;
-        // A descendant has no other state of a time before it began.
-        let is_later_heir = |other: &Branch| at_ms < other.first_ms() && self.descends_from(other.id, id);
-        if let Some(other) = self.overlapping(own, unix_ms).find(|other| !is_later_heir(other)) {
-            return Some(Doubt::Overlap { own, other });
+        for other in self.overlapping(own, unix_ms) {
+            // For a time before it began, a descendant has the same state as its ancestor.
+            let is_later_descendant = at_ms < other.first_ms() && self.descends_from(other.id, id);
+            if !is_later_descendant {
+                return Some(Doubt::Overlap { own, other });
+            }
         }
-        Some(Doubt::Rival { own, earlier: self.rival_of(own)? })
+
+        let rival = self.rival_of(own)?;
+        Some(Doubt::Rival { own, earlier: rival })
     }
 
-    /// The other branches with data that were alive at the same time.
+    /// Returns the other branches that have data, and that were alive at the same time as `own`.
     pub(crate) fn overlapping<'a>(&'a self, own: &'a Branch, unix_ms: u64) -> impl Iterator<Item = &'a Branch> {
         let own_ms = own.span_ms(unix_ms);
-        self.iter().filter(|other| other.id != own.id && !other.is_empty()).filter(move |other| {
+        let others = self.iter().filter(|other| other.id != own.id && !other.is_empty());
+        others.filter(move |other| {
             let other_ms = other.span_ms(unix_ms);
             other_ms.start() <= own_ms.end() && own_ms.start() <= other_ms.end()
         })
     }
 
-    /// Whether another branch began after this one last wrote, and so looks like its successor. A backup at this time
-    /// would show that it is not.
+    /// Returns true if another branch began after the branch `id` last wrote, and so looks like its successor. A new
+    /// backup of the branch `id` would show that both are alive.
     pub(crate) fn is_overshadowed(&self, id: u64, unix_ms: u64) -> bool {
-        let Some(own) = self.get(id).filter(|_| !failpoint::is_enabled(Failpoint::RehearsalSucceeds)) else {
+        let Some(own) = self.get(id) else { return false };
+        if failpoint::is_enabled(Failpoint::RehearsalSucceeds) {
             return false;
-        };
-        let silent_ms = own.span_ms(unix_ms).end() + 1..unix_ms;
+        }
+
+        let last_write_ms = *own.span_ms(unix_ms).end();
+        let silent_ms = last_write_ms + 1..unix_ms;
         self.iter().any(|other| other.id != id && silent_ms.contains(other.span_ms(unix_ms).start()))
     }
 
-    /// The value of `--restore-cluster` for a branch: the id of its cluster, or its own where several have that id.
+    /// Returns the value of `--restore-cluster` that selects a branch. That is the id of its cluster, or the branch's
+    /// own id if several branches have that cluster id.
     pub(crate) fn name_of(&self, own: &Branch) -> u64 {
-        if self.iter().filter(|other| other.cluster == own.cluster).count() > 1 { own.id } else { own.cluster }
+        let branches_of_cluster = self.iter().filter(|other| other.cluster == own.cluster).count();
+        if branches_of_cluster > 1 { own.id } else { own.cluster }
     }
 
-    /// The branches with data whose histories began before this one.
+    /// Returns the branches that have data, and whose histories began before `history`.
     pub(crate) fn earlier_than(&self, history: &BranchTree) -> Vec<&Branch> {
-        let is_earlier = |other: &Branch| history.began_ms.is_none_or(|began_ms| other.began_ms < began_ms);
-        self.iter()
-            .filter(|other| !history.branches.contains(&other.id) && !other.is_empty() && is_earlier(other))
-            .collect()
+        let mut earlier = Vec::new();
+        for other in self.iter() {
+            // A history without a backup is later than all others.
+            let began_earlier = history.began_ms.is_none_or(|began_ms| other.began_ms < began_ms);
+            if began_earlier && !other.is_empty() && !history.branches.contains(&other.id) {
+                earlier.push(other);
+            }
+        }
+        earlier
     }
 
-    /// The branch that a restore may be meant for instead of this one. `None` if there is no such doubt.
+    /// Returns the branch that the user of a restore most likely means instead of `branch`. Returns `None` if there is
+    /// no such doubt.
     fn rival_of(&self, branch: &Branch) -> Option<&Branch> {
         self.likeliest(self.rivals_of(branch))
     }
 
+    /// Returns the branches that may have the real data, in case `branch` has lost it and started again.
     fn rivals_of(&self, branch: &Branch) -> Vec<&Branch> {
         if branch.is_empty() {
             return self.iter().filter(|other| !other.is_empty()).collect();
         }
-        let history = self.history(|other| other.id == branch.id);
-        let mut earlier = self.earlier_than(&history);
-        let is_twin = |other: &Branch| other.cluster == branch.cluster;
-        let is_ahead = |other: &Branch| other.newest.revision > branch.newest.revision;
-        earlier.retain(|other| match history.beginning {
-            Some(Beginning::Accepted) => false,
-            Some(Beginning::Bootstrapped) => true,
-            None if branch.first_revision_min == 0 => {
-                is_ahead(other) || (is_twin(other) && !other.directories.is_empty())
+
+        let history = self.history_around(|other| other.id == branch.id);
+        let mut rivals = self.earlier_than(&history);
+        rivals.retain(|earlier| {
+            let has_same_cluster_id = earlier.cluster == branch.cluster;
+            let has_higher_revision = earlier.newest.revision > branch.newest.revision;
+            match history.beginning {
+                // The operator has said that this history replaces the earlier ones.
+                Some(Beginning::Accepted) => false,
+                Some(Beginning::Bootstrapped) => true,
+                // An older build has not recorded the beginning, and the revisions show no restore.
+                None if branch.first_revision_min == 0 => {
+                    has_higher_revision || (has_same_cluster_id && !earlier.directories.is_empty())
+                }
+                // A cluster that has lost its data may have restored the same old snapshot again.
+                Some(Beginning::Restored) | None => has_same_cluster_id && has_higher_revision,
             }
-            // A cluster that has lost its data may have restored the same old snapshot again.
-            Some(Beginning::Restored) | None => is_twin(other) && is_ahead(other),
         });
-        earlier
+        rivals
     }
 
-    /// The branch that most likely has the real data: the last one that has no rival itself.
+    /// Returns the candidate that most likely has the real data. Those without a rival come first, and among them the
+    /// one that wrote last.
     pub(crate) fn likeliest<'a>(&self, candidates: Vec<&'a Branch>) -> Option<&'a Branch> {
-        candidates.into_iter().max_by_key(|branch| (self.rivals_of(branch).is_empty(), branch.newest.taken_ms))
+        candidates.into_iter().max_by_key(|branch| {
+            let has_no_rival = self.rivals_of(branch).is_empty();
+            (has_no_rival, branch.newest.taken_ms)
+        })
     }
 }
 
+/// Returns true if a date is further ahead of the time `unix_ms` than clock skew explains.
 fn is_in_future(date_ms: u64, unix_ms: u64) -> bool {
     date_ms > unix_ms.saturating_add(CLOCK_SKEW_MS_MAX)
 }
@@ -352,7 +435,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_restore_a_fork_and_an_accepted_founding_have_none() {
+    fn a_restore_a_fork_and_an_accepted_bootstrap_have_none() {
         for next in ["b 40 +h9+m9+f1+r9", "a 40 +h9+m1+f1+e1", "a 40 +h9+m7+f1+e1", "a 40 +h9+m9+f1+a9"] {
             assert_eq!(rival(&[REAL, next]), None, "{next}");
         }

@@ -1,4 +1,4 @@
-//! Markers: small objects that tell every reader of a target what one member knows about a backup, their base.
+//! Markers: small objects that record in a target what one member knows about a backup, their base.
 //!
 //! ```text
 //! 20261219T182000123Z-r4711-proof           the chain up to the base was restored, and equals a member's store
@@ -23,6 +23,7 @@ use crate::target::ListedObject;
 
 const ID_END: &str = "-proof";
 
+/// The fact that a marker records. The module comment describes each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum MarkerKind {
     Verified,
@@ -55,7 +56,7 @@ pub(crate) struct Marker {
 pub(crate) struct Markers(BTreeMap<String, Vec<Marker>>);
 
 impl MarkerKind {
-    /// The part of an id before [`ID_END`].
+    /// Returns the text that stands for this kind in an id, before [`ID_END`].
     fn infix(self) -> &'static str {
         match self {
             Self::Verified => "",
@@ -66,17 +67,21 @@ impl MarkerKind {
         }
     }
 
-    /// Whether it says that a chain was intact.
+    /// Returns true if a marker of this kind says that a chain was intact.
     pub(crate) fn is_pass(self) -> bool {
         matches!(self, Self::Verified | Self::Read)
     }
 }
 
 impl MarkerId {
+    /// Parses the id of a marker. Returns `None` for any other id, and for a kind that this build does not know.
     pub(crate) fn parse(id: &str) -> Option<Self> {
         let front = id.strip_suffix(ID_END)?;
-        for kind in [MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256, MarkerKind::Moved, MarkerKind::Verified]
-        {
+
+        // `Verified` comes last, since its empty infix matches any id.
+        let kinds =
+            [MarkerKind::Read, MarkerKind::Corrupt, MarkerKind::Sha256, MarkerKind::Moved, MarkerKind::Verified];
+        for kind in kinds {
             if let Some(stem) = front.strip_suffix(kind.infix()) {
                 let BackupId { taken_ms, revision, .. } = BackupId::parse(&format!("{stem}{ID_END}"))?;
                 return Some(Self { at_ms: taken_ms, revision, kind });
@@ -94,9 +99,13 @@ impl fmt::Display for MarkerId {
 }
 
 impl Marker {
-    /// `None` for any other object, and for a marker that is not complete.
+    /// Reads a marker from a listed object. Returns `None` for any other object, and for an incomplete marker.
     pub(crate) fn of(object: &ListedObject) -> Option<Self> {
-        let id = MarkerId::parse(&object.meta.id).filter(|_| object.is_complete)?;
+        if !object.is_complete {
+            return None;
+        }
+
+        let id = MarkerId::parse(&object.meta.id)?;
         let sha256 = format::hash_in(&object.meta.format).map(str::to_owned);
         Some(Self {
             id,
@@ -107,7 +116,7 @@ impl Marker {
     }
 }
 
-/// How far the successor reaches. It prints as a part of the marker's format.
+/// The end of a branch in the target that has replaced the marker's own. It prints as a part of the marker's format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SuccessorEnd {
     pub(crate) branch: u64,
@@ -115,13 +124,14 @@ pub(crate) struct SuccessorEnd {
 }
 
 impl SuccessorEnd {
+    /// Returns the end of a successor whose most advanced object is `newest`.
     pub(crate) fn at(newest: &ExistingBackup) -> Self {
         Self { branch: newest.branch, index: newest.index }
     }
 
+    /// Reads the end of the successor from a marker's format. Returns `None` if the format has none.
     pub(crate) fn in_format(format: &str) -> Option<Self> {
-        let number = |prefix| u64::from_str_radix(format::values(format, prefix).next()?, 16).ok();
-        Some(Self { branch: number('b')?, index: number('i')? })
+        Some(Self { branch: format::first_number(format, 'b')?, index: format::first_number(format, 'i')? })
     }
 }
 
@@ -132,6 +142,7 @@ impl fmt::Display for SuccessorEnd {
 }
 
 impl Markers {
+    /// Collects the complete markers in a listing.
     pub(crate) fn of(objects: &[ListedObject]) -> Self {
         let mut by_base: BTreeMap<String, Vec<Marker>> = BTreeMap::new();
         for marker in objects.iter().filter_map(Marker::of) {
@@ -140,19 +151,23 @@ impl Markers {
         Self(by_base)
     }
 
+    /// Returns the markers of the backup with this id.
     pub(crate) fn of_backup(&self, id: &str) -> &[Marker] {
         self.0.get(id).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns true if the backup with this id has a marker of this kind.
     pub(crate) fn has(&self, id: &str, kind: MarkerKind) -> bool {
         self.of_backup(id).iter().any(|marker| marker.id.kind == kind)
     }
 
-    /// The leading digits of a backup's SHA-256. `None` too if markers disagree: the backup was then written twice.
+    /// Returns the leading digits of a backup's SHA-256. Returns `None` if no marker has them, or if the markers
+    /// disagree. The backup was then written twice.
     pub(crate) fn sha256(&self, id: &str) -> Option<&str> {
         let mut hashes = self.of_backup(id).iter().filter_map(|marker| marker.sha256.as_deref());
         let first = hashes.next()?;
-        hashes.all(|other| other == first).then_some(first)
+        let all_agree = hashes.all(|other| other == first);
+        if all_agree { Some(first) } else { None }
     }
 }
 

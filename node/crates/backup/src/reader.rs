@@ -117,7 +117,9 @@ impl<'a> BackupReader<'a> {
         let branch = route.chain[0].branch;
         if let Some(initial_members) = initial_members {
             let reading = Reading { inventory: &inventory, request, unreadable: &[], unix_ms: unix_ms() };
-            reading.check_is_own(branch, |other| initial_members.are_named_by(other)).map_err(RestoreError::Backups)?;
+            reading
+                .check_is_own(branch, |other| initial_members.are_named_by(other))
+                .map_err(|refusal| RestoreError::Backups(refusal.text))?;
         }
         warn_of_others(&inventory, &route, request.flag_style);
         if let Some(moved) = inventory.move_of(branch) {

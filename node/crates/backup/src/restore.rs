@@ -1,4 +1,4 @@
-//! Finds the backups in a target.
+//! Reads the inventory of a target, and opens single backups for a restore.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,57 +18,73 @@ use crate::replay::BackupFiles;
 use crate::successor;
 use crate::target::{ListedObject, Target, TargetError};
 
-/// The inventory of a plugin's listing. An incomplete backup counts as unfinished, unless others build on it.
+/// Returns the inventory of a plugin's listing. `cluster` selects one cluster or one branch.
+///
+/// An incomplete backup counts as unfinished, unless others build on it or the listing marks it as corrupt.
 pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
     let corrupt = objects.iter().filter(|object| folders::is_corrupt(object));
-    let corrupt: BTreeSet<&str> = corrupt.map(|object| object.meta.id.as_str()).collect();
-    Inventory::new(objects, cluster, &|id| corrupt.contains(id))
+    let corrupt_ids: BTreeSet<&str> = corrupt.map(|object| object.meta.id.as_str()).collect();
+    Inventory::new(objects, cluster, &|id| corrupt_ids.contains(id))
 }
 
-/// Like [`inventory_of`], and reads from the target where its clusters have moved to.
+/// Returns the inventory of a plugin's listing. If a cluster has moved to another target, downloads that target's name.
 pub fn inventory_in(target: &mut dyn Target, objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
     let mut inventory = inventory_of(objects, cluster);
     successor::read_places(target, &mut inventory.moves);
     inventory
 }
 
-/// The backups in a directory. `cluster` leaves out those of other clusters.
+/// Returns the inventory of the backups in a directory. `cluster` selects one cluster or one branch.
+///
+/// # Errors
+/// When the directory can't be listed, or when the backups are in one of its subdirectories.
 pub fn inventory(dir: &Path, cluster: Option<u64>) -> Result<Inventory, TargetError> {
     let mut directory = DirectoryTarget::for_reading(dir)?;
     let mut objects = directory.list()?;
     if objects.is_empty()
         && let Some(folder) = crate::blobs::folder(dir)
     {
-        let text = format!("a plugin keeps its backups in a folder, such as {}: name that one", folder.display());
-        return Err(TargetError::Permanent(text));
+        return Err(TargetError::Permanent(format!(
+            "this directory has no backups, but its subdirectory {} has those of a plugin: give that path instead",
+            folder.display()
+        )));
     }
-    let ids = objects.iter().filter(|object| !object.is_complete).map(|object| object.meta.id.clone());
-    let corrupt: BTreeSet<String> = ids.filter(|id| directory.was_completed(id)).collect();
-    if !corrupt.is_empty() {
+
+    let mut corrupt_ids = BTreeSet::new();
+    for object in &objects {
+        if !object.is_complete && directory.was_completed(&object.meta.id) {
+            corrupt_ids.insert(object.meta.id.clone());
+        }
+    }
+    if !corrupt_ids.is_empty() {
         // A member may have finished one of them since the first listing.
         objects = directory.list()?;
     }
-    let mut inventory = Inventory::new(&objects, cluster, &|id| corrupt.contains(id));
+
+    let mut inventory = Inventory::new(&objects, cluster, &|id| corrupt_ids.contains(id));
     successor::read_places(&mut directory, &mut inventory.moves);
     Ok(inventory)
 }
 
-/// The route by the listing alone.
+/// Chooses the route for a restore by the listing alone. No object is read, so one on the route may still be corrupt.
 pub fn route_in(inventory: &Inventory, request: RestoreRequest) -> Result<Route, NoRoute> {
     Reading { inventory, request, unreadable: &[], unix_ms: unix_ms() }.route()
 }
 
-/// Warns if a route is of one of several clusters. Its own ancestors and descendants on the same machines do not count.
+/// Logs a warning if the target also has backups of other clusters than the one that `route` restores. The cluster's
+/// own ancestors and descendants on the same machines do not count.
 pub fn warn_of_others(inventory: &Inventory, route: &Route, flag_style: FlagStyle) {
     let branches = &inventory.all_branches;
     let Some(chosen) = branches.get(route.chain[0].branch) else { return };
+
     let mut others = Vec::new();
     for other in inventory.branches.iter().filter(|other| other.id != chosen.id) {
-        let is_on_line = branches.descends_from(chosen.id, other.id) || branches.descends_from(other.id, chosen.id);
-        if !is_on_line || !chosen.has_flags_of(other) {
+        let is_relative = branches.descends_from(chosen.id, other.id) || branches.descends_from(other.id, chosen.id);
+        if !is_relative || !chosen.has_flags_of(other) {
             others.push(branches.label(other.id));
         }
     }
+
     if !others.is_empty() {
         warn!(
             "there are backups of several clusters; name another one if this is not the one that you mean",
@@ -79,31 +95,37 @@ pub fn warn_of_others(inventory: &Inventory, route: &Route, flag_style: FlagStyl
     }
 }
 
-/// Opens the backups in a directory for a restore to the end of one backup, by its own chain alone.
+/// Opens the backups in a directory for a restore to the end of the backup `id`, by its own chain alone.
 ///
 /// # Errors
 /// When that backup or one of its bases is unusable.
 pub fn open_one(dir: &Path, id: &str, keys: DecryptionKeys) -> Result<RestoreSource, RestoreError> {
     let directory = DirectoryTarget::for_reading(dir).map_err(unreadable)?;
-    let complete_backups = with_bases(&directory, id).map_err(unreadable)?;
-    let chain = chain(&complete_backups, id);
-    let chain = chain.ok_or_else(|| RestoreError::Backups(format!("a part of backup {id} is missing")))?;
+    let backups = with_bases(&directory, id).map_err(unreadable)?;
+    let Some(chain) = chain(&backups, id) else {
+        return Err(RestoreError::Backups(format!("backup {id}, or one that it builds on, is missing or incomplete")));
+    };
+
     let files = BackupFiles::new(directory, keys);
-    files.open_full(&chain[0].id).and_then(|full| files.replay(full, Route::whole(chain), RestorePoint::Newest))
+    let full = files.open_full(&chain[0].id)?;
+    files.replay(full, Route::whole(chain), RestorePoint::Newest)
 }
 
-/// A backup and all its bases. Avoids listing the directory, which may hold very many backups.
+/// Returns the backup `id` and its bases, as far as they are complete, sorted by id. Avoids listing the directory,
+/// which may hold very many backups.
 fn with_bases(directory: &DirectoryTarget, id: &str) -> Result<Vec<ExistingBackup>, TargetError> {
     let mut objects = Vec::new();
     let mut next = Some(id.to_owned());
     while let Some(id) = next {
         let Some(object) = directory.object(&id)? else { break };
+        // A base has a lower id. The check ends the loop if corrupt metadata forms a cycle.
         next = object.meta.base.clone().filter(|base| *base < id);
         objects.push(object);
     }
     Ok(complete_backups(&objects, None))
 }
 
+/// Turns an error from reading backups into the error of a restore.
 pub(crate) fn unreadable(error: impl ToString) -> RestoreError {
     RestoreError::Backups(error.to_string())
 }

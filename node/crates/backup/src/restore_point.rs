@@ -20,7 +20,7 @@ pub enum RestorePoint {
 }
 
 impl RestorePoint {
-    /// The revision past which a replay does not go.
+    /// Returns the revision at which a replay stops, or `None` if the point is not given as a revision.
     pub(crate) fn last_revision(self) -> Option<Revision> {
         match self {
             Self::Revision(last) | Self::Span { through: last, .. } => Some(last),

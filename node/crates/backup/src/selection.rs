@@ -12,6 +12,7 @@ use crate::own_directory::BackupDir;
 use crate::plugin_target::PluginTarget;
 use crate::target::Target;
 
+/// The target that this member uses now, and its description.
 pub struct ChosenTarget {
     pub target: Box<dyn Target>,
     /// The directory, if the backups are local files. Backups in any other target are downloaded before they are
@@ -29,7 +30,7 @@ pub struct ChosenTarget {
 /// Names a target, also after another has replaced it.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TargetLabel {
-    /// Tells people where the backups are. It has no secret.
+    /// Says for people where the backups are. It has no secret.
     pub place: String,
     pub settings: u64,
     /// The identity of the plugin's revision. `None` for the target of a flag.
@@ -37,20 +38,28 @@ pub struct TargetLabel {
 }
 
 impl TargetLabel {
+    /// Returns the label of the target at the URL of `--backup-to`. The label leaves out the URL's query.
     fn of_url(own: &OwnTarget) -> Self {
         // The query may have the whole configuration of a plugin.
-        let url = own.url.split_once('?').map_or_else(|| own.url.clone(), |(front, _)| format!("{front}?..."));
-        Self { place: format!("--backup-to {url}"), settings: own.settings, identity: None }
+        let place = match own.url.split_once('?') {
+            Some((before_query, _)) => format!("--backup-to {before_query}?..."),
+            None => format!("--backup-to {}", own.url),
+        };
+        Self { place, settings: own.settings, identity: None }
     }
 
+    /// Returns the label of a directory. It has the absolute path, so that it does not depend on the spelling.
     fn of_directory(dir: &BackupDir) -> Self {
         let name = dir.name();
-        let path: PathBuf = std::path::absolute(name).unwrap_or_else(|_| name.to_owned()).components().collect();
+        let absolute = std::path::absolute(name).unwrap_or_else(|_| name.to_owned());
+        // This drops a trailing slash.
+        let path: PathBuf = absolute.components().collect();
+
         let settings = crc32c::crc32c(path.as_os_str().as_encoded_bytes()).into();
         Self { place: format!("the directory {}", path.display()), settings, identity: None }
     }
 
-    /// A plugin's new revision with the same settings is the same target.
+    /// Returns true if both labels name the same target. A plugin's new revision with the same settings counts as that.
     pub(crate) fn is_same_target(&self, other: &Self) -> bool {
         self.settings == other.settings && self.place == other.place
     }
@@ -60,7 +69,9 @@ impl TargetLabel {
 pub enum TargetChoice {
     /// This member takes no backups.
     None,
+    /// The target's plugin is still being prepared.
     Preparing,
+    /// The target's plugin can't be called.
     Unusable {
         problem: String,
         /// The enforced plugin, if that is the target.
@@ -70,6 +81,7 @@ pub enum TargetChoice {
 }
 
 impl TargetChoice {
+    /// Returns the target if it is ready for use.
     pub(crate) fn ready(self) -> Option<ChosenTarget> {
         if let Self::Ready(chosen) = self { Some(chosen) } else { None }
     }
@@ -87,32 +99,37 @@ pub struct BackupTargets {
 }
 
 impl BackupTargets {
+    /// Returns the target for the next step: the enforced `backup-target` plugin, or else the target of the flags.
     pub(crate) fn choose(&self) -> TargetChoice {
-        if let Some(active) = self.plugins.table().decider(PolicyKind::BackupTarget) {
-            let plugin = Some(active.name.clone());
-            return match active.readiness() {
-                Readiness::Preparing => TargetChoice::Preparing,
-                Readiness::Failed(reason) | Readiness::Retrying(reason) => {
-                    let problem = format!("this member can't call the backup-target plugin {}: {reason}", active.name);
-                    TargetChoice::Unusable { problem, plugin }
-                }
-                Readiness::Ready(prepared) => TargetChoice::Ready(ChosenTarget {
-                    target: Box::new(PluginTarget::new(prepared.clone())),
-                    dir: None,
-                    name: format!("plugin {}, revision {}", active.name, active.revision),
-                    settings: active.settings_digest(),
-                    plugin,
-                    label: TargetLabel {
-                        place: active.backup_place(prepared, &self.plugin_dirs),
-                        settings: active.settings_digest(),
-                        identity: Some(active.identity().to_vec()),
-                    },
-                }),
-            };
+        let table = self.plugins.table();
+        let Some(enforced) = table.decider(PolicyKind::BackupTarget) else {
+            return self.of_flag();
+        };
+
+        let plugin = Some(enforced.name.clone());
+        match enforced.readiness() {
+            Readiness::Preparing => TargetChoice::Preparing,
+            Readiness::Failed(reason) | Readiness::Retrying(reason) => {
+                let problem = format!("this member can't call the backup-target plugin {}: {reason}", enforced.name);
+                TargetChoice::Unusable { problem, plugin }
+            }
+            Readiness::Ready(prepared) => TargetChoice::Ready(ChosenTarget {
+                target: Box::new(PluginTarget::new(prepared.clone())),
+                dir: None,
+                name: format!("plugin {}, revision {}", enforced.name, enforced.revision),
+                settings: enforced.settings_digest(),
+                plugin,
+                label: TargetLabel {
+                    place: enforced.backup_place(prepared, &self.plugin_dirs),
+                    settings: enforced.settings_digest(),
+                    identity: Some(enforced.identity().to_vec()),
+                },
+            }),
         }
-        self.of_flag()
     }
 
+    /// Returns the label of the target that the flags name, even while a plugin overrides it. Returns `None` if they
+    /// name none.
     pub(crate) fn flag_label(&self) -> Option<TargetLabel> {
         match self.plugins.own_target() {
             Some(own) => Some(TargetLabel::of_url(own)),
@@ -120,21 +137,31 @@ impl BackupTargets {
         }
     }
 
+    /// Opens a target that this member used before. Returns `None` if its plugin is removed or is not ready, or if the
+    /// flags now name another target.
     pub(crate) fn reopen(&self, label: &TargetLabel) -> Option<Box<dyn Target>> {
-        match &label.identity {
-            Some(identity) => Some(Box::new(PluginTarget::new(self.plugins.prepared(identity)?))),
-            None => Some(self.of_flag().ready().filter(|chosen| chosen.label == *label)?.target),
+        if let Some(identity) = &label.identity {
+            let prepared = self.plugins.prepared(identity)?;
+            return Some(Box::new(PluginTarget::new(prepared)));
         }
+
+        let of_flag = self.of_flag().ready()?;
+        if of_flag.label == *label { Some(of_flag.target) } else { None }
     }
 
+    /// Returns the target that `--backup-to` or `--backup-dir` names.
     fn of_flag(&self) -> TargetChoice {
-        match self.plugins.own_target() {
-            Some(own) => at_url(own),
-            None => self.dir.as_ref().map_or(TargetChoice::None, in_directory),
+        if let Some(own) = self.plugins.own_target() {
+            return at_url(own);
+        }
+        match &self.dir {
+            Some(dir) => in_directory(dir),
+            None => TargetChoice::None,
         }
     }
 }
 
+/// Returns the target at the URL of `--backup-to`, in the state that its plugin is in.
 fn at_url(own: &OwnTarget) -> TargetChoice {
     match own.outcome() {
         None => TargetChoice::Preparing,
@@ -153,6 +180,7 @@ fn at_url(own: &OwnTarget) -> TargetChoice {
     }
 }
 
+/// Returns the target in a local directory. It needs no plugin, so it is always ready.
 fn in_directory(dir: &BackupDir) -> TargetChoice {
     let label = TargetLabel::of_directory(dir);
     TargetChoice::Ready(ChosenTarget {

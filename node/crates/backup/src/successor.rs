@@ -22,21 +22,26 @@ struct Content {
     place: String,
 }
 
+/// Returns the JSON content of a marker that names `place` as the new target. A long name is truncated.
 pub(crate) fn content(place: &str) -> String {
     let content = Content { place: place.chars().take(PLACE_CHARS_MAX).collect() };
     serde_json::to_string(&content).expect("a string always serializes")
 }
 
-/// Downloads the places. A marker that can't be read still counts.
+/// Downloads the marker of each move, and sets the place that it names. A move whose marker can't be read still
+/// counts, but has no place.
 pub(crate) fn read_places(target: &mut dyn Target, moves: &mut [Move]) {
     for moved in moves.iter_mut().take(DOWNLOADS_MAX) {
         moved.place = read_place(target, &moved.marker.to_string());
     }
 }
 
+/// Downloads the marker `id`, and returns the place that it names, with control characters escaped. Returns `None` if
+/// the marker can't be read.
 fn read_place(target: &mut dyn Target, id: &str) -> Option<String> {
-    let download = BufReader::new(DownloadReader::new(target.open(id).ok()?));
-    let content: Content = serde_json::from_reader(download.take(CONTENT_BYTES_MAX)).ok()?;
+    let download = target.open(id).ok()?;
+    let reader = BufReader::new(DownloadReader::new(download)).take(CONTENT_BYTES_MAX);
+    let content: Content = serde_json::from_reader(reader).ok()?;
     Some(escaped(&content.place).into_owned())
 }
 

@@ -29,25 +29,28 @@ pub trait Target: Send {
     /// Lists the backups, also those that were never finished. See [`LISTED_MAX`].
     fn list(&mut self) -> Result<Vec<ListedObject>, TargetError>;
 
+    /// Begins the download of a backup.
     fn open(&mut self, id: &str) -> Result<Box<dyn Download + '_>, TargetError>;
 
-    /// Removes a backup, finished or not. One that is gone already is no error.
+    /// Removes a backup, finished or not. One that is gone already is not an error.
     fn remove(&mut self, id: &str) -> Result<(), TargetError>;
 
-    /// The SHA-256 that the target has stored beside a backup, in hex.
+    /// Returns the SHA-256 that the target has stored beside a backup, in hex. Returns `None` if it has none.
     fn recorded_hash(&self, _id: &str) -> Option<String> {
         None
     }
 
-    /// The HTTP requests that the last listing took. A server may send many pages that show no object.
+    /// Returns the number of HTTP requests that the last listing took. A server may send many pages that show no
+    /// object.
     fn listing_requests(&self) -> u32 {
         0
     }
 
-    /// Announces the removal of many pieces. A target may list them once, in place of a look-up for each.
+    /// Announces the removal of many tail segments. A target may list them once, in place of a look-up for each.
     fn expect_removals(&mut self) {}
 
-    /// Another handle to the same storage, for a download on another thread. `None` if one at a time must do.
+    /// Returns another handle to the same storage, for a download on another thread. Returns `None` if the target
+    /// allows only one download at a time.
     fn another(&self) -> Option<Box<dyn Target>> {
         None
     }
@@ -55,6 +58,7 @@ pub trait Target: Send {
 
 /// A backup that is being written to the target.
 pub trait Upload {
+    /// Appends bytes to the backup.
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError>;
 
     /// Completes the backup. It is durable when this returns. `sha256` is the hash of all that was written.
@@ -96,6 +100,7 @@ pub struct ListedObject {
 }
 
 impl ListedObject {
+    /// Returns true if the format says that the object is encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.meta.format.ends_with(ENCRYPTED_SUFFIX)
     }
@@ -115,6 +120,7 @@ pub(crate) fn find<'a>(objects: &'a [ListedObject], id: &str) -> Option<&'a List
     Some(&objects[index])
 }
 
+/// A failed call to a target.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TargetError {
     /// The same call may work later.
@@ -136,11 +142,16 @@ impl fmt::Display for TargetError {
 
 impl std::error::Error for TargetError {}
 
-/// Checks an id. A valid id can't name a path outside its target.
+/// Checks that `id` is valid as the id of an object. A valid id can't name a path outside its target.
 pub(crate) fn check_id(id: &str) -> Result<(), TargetError> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if id.is_empty() || id.len() > ID_BYTES_MAX || id.starts_with('.') || !id.bytes().all(is_allowed) {
-        return Err(TargetError::Permanent(format!("{id:?} can't be the id of a backup")));
+    let has_valid_length = (1..=ID_BYTES_MAX).contains(&id.len());
+    let has_valid_bytes = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
+    if has_valid_length && has_valid_bytes && !id.starts_with('.') {
+        return Ok(());
     }
-    Ok(())
+
+    Err(TargetError::Permanent(format!(
+        "{id:?} is not a valid backup id: it must have 1 to {ID_BYTES_MAX} letters, digits, '-', '_' or '.', and must \
+         not begin with '.'"
+    )))
 }

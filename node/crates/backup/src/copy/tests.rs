@@ -343,7 +343,7 @@ fn older_chains_go_only_when_the_newest_is_sound() {
     let (source, mut destination) = (Memory::with("fifififii"), rotten.clone());
     let report = check(&mut source.clone().without(&[7]), &mut destination, Some(1));
     assert_eq!((report.deleted.len(), report.held, report.newest.unwrap().revision), (0, 4, 6), "{report:?}");
-    assert!(report.faults[0].contains("r7-full is damaged at the destination"), "{report:?}");
+    assert!(report.faults[0].contains("r7-full is corrupt at the destination"), "{report:?}");
     assert_eq!(check(&mut source.clone(), &mut rotten, Some(1)).deleted.len(), 4);
     assert_eq!(rotten.contents(), source.contents()[4..]);
 }

@@ -1,17 +1,18 @@
-//! Decides when a member checks the newest chain. A check reads all of it.
+//! Decides when a member checks the newest chain. A check reads the whole chain.
 //!
 //! The member that takes the backups checks a chain in a directory after each backup. From a server it downloads a
 //! chain when it begins, and once more in the middle of its life. Retention reads each increment back once. So each
 //! byte is downloaded at most twice.
 //!
-//! Besides, the chain is read once a day, whatever else happens. The [markers](crate::marker) tell all members
-//! when it was last read, and the others take turns if that member does not.
+//! Besides, the chain is read once a day, whatever else happens. The [markers](crate::marker) show all members when it
+//! was last read. The other members take turns if that member does not read it.
 
 use kuorum_base::backoff;
 
 const HOUR_MS: u64 = 3_600_000;
 /// The interval of the daily read. The turns of the other members still end within a day.
 pub(crate) const DAILY_MS: u64 = 22 * HOUR_MS;
+/// The time that each member gets for the daily read, before the next one begins.
 const TURN_MS: u64 = HOUR_MS / 3;
 const TURNS_MAX: u64 = 5;
 /// A day's downloads for further checks. They let the first backups of a new, small store be verified at once.
@@ -23,7 +24,7 @@ const PAUSE_MS_MAX: u64 = 6 * HOUR_MS;
 /// The backoff after the first failure, and its bound while a retry downloads little.
 const RETRY_MS: u64 = 10_000;
 const CHEAP_RETRY_MS_MAX: u64 = 600_000;
-/// After this time, failed reads are no passing trouble.
+/// After this time, failed downloads no longer count as transient.
 const UNREADABLE_MS_MAX: u64 = HOUR_MS;
 
 /// The facts that the decisions need, as one member sees them. Times are monotonic.
@@ -35,10 +36,10 @@ pub(crate) struct Situation {
     pub(crate) is_directory: bool,
     pub(crate) full_interval_ms: u64,
     pub(crate) full_age_ms: u64,
-    /// Whether the rest of [`ALLOWANCE_BYTES`] covers the chain.
+    /// True if the rest of [`ALLOWANCE_BYTES`] covers the chain.
     pub(crate) fits_allowance: bool,
     pub(crate) last_read: Option<LastRead>,
-    /// Whether this member has its store's hash for the newest backup, or can still compute it.
+    /// True if this member has its store's hash for the newest backup, or can still compute it.
     pub(crate) can_compare: bool,
     pub(crate) paused_until_ms: u64,
     pub(crate) failure: Option<Failure>,
@@ -68,13 +69,14 @@ pub(crate) struct Failure {
     last_ms: u64,
 }
 
+/// The reason why a check failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Cause {
-    /// The target does not hand out an object.
+    /// The target fails to return an object.
     Download,
-    /// The disk has no room for the test restore.
+    /// The disk has no space for the test restore.
     NoSpace,
-    /// The test restore has not ended.
+    /// The test restore did not run to its end.
     Restore,
     /// The test restore has found a fault, although all checksums are right. This machine may be the cause.
     Mismatch,
@@ -83,32 +85,38 @@ pub(crate) enum Cause {
 }
 
 impl Failure {
+    /// Counts a check that failed at `now_ms`. It continues the series `last` only if it has the same cause.
     pub(crate) fn after(last: Option<Self>, cause: Cause, now_ms: u64) -> Self {
-        match last.filter(|last| last.cause == cause) {
-            Some(last) => Self { count: last.count.saturating_add(1), last_ms: now_ms, ..last },
-            None => Self { cause, count: 1, first_ms: now_ms, last_ms: now_ms },
+        match last {
+            Some(last) if last.cause == cause => Self { count: last.count.saturating_add(1), last_ms: now_ms, ..last },
+            Some(_) | None => Self { cause, count: 1, first_ms: now_ms, last_ms: now_ms },
         }
     }
 
-    /// A mismatch that comes again is in the backups.
+    /// Returns true if a test restore found a mismatch twice in a row. The fault is then in the backups.
     pub(crate) fn proves_corruption(self) -> bool {
         self.cause == Cause::Mismatch && self.count > 1
     }
 
+    /// Returns true if downloads of the chain have failed for so long that the failure is not transient.
     pub(crate) fn is_unreadable(self) -> bool {
         self.cause == Cause::Download && self.last_ms - self.first_ms >= UNREADABLE_MS_MAX
     }
 
-    /// Whether a full backup is due, since nobody can vouch for the chain. That makes at most one a day. The chain may
-    /// be intact, so it gets its last increment, and stays.
+    /// Returns true if a full backup is due because the chain can't be checked. That makes at most one a day. The
+    /// chain may be intact, so it gets its last increment, and stays.
     pub(crate) fn calls_for_full(self, full_age_ms: u64) -> bool {
-        full_age_ms >= DAILY_MS && (self.cause == Cause::KeyMissing || self.is_unreadable())
+        let is_uncheckable = self.cause == Cause::KeyMissing || self.is_unreadable();
+        is_uncheckable && full_age_ms >= DAILY_MS
     }
 }
 
 impl Situation {
+    /// Returns true if this member should check the newest chain now.
     pub(crate) fn is_due(&self) -> bool {
-        if let Some(failure) = self.failure.filter(|failure| failure.cause == Cause::Download) {
+        if let Some(failure) = self.failure
+            && failure.cause == Cause::Download
+        {
             return self.has_backed_off(failure);
         }
         if self.is_daily_read_due() {
@@ -122,23 +130,28 @@ impl Situation {
         if let Some(failure) = self.failure {
             return self.has_backed_off(failure);
         }
-        if self.turn > 0 {
+
+        let took_newest_backup = self.turn == 0;
+        if !took_newest_backup {
             return false;
         }
         let Some(LastRead { age_ms, extent }) = self.last_read else { return true };
-        let is_free = self.is_directory || self.fits_allowance;
+        let is_cheap_to_read = self.is_directory || self.fits_allowance;
         match extent {
             Extent::All => false,
-            Extent::SomeIncrements => is_free,
-            Extent::FullBackup => is_free || age_ms >= self.full_interval_ms / 2,
+            Extent::SomeIncrements => is_cheap_to_read,
+            Extent::FullBackup => is_cheap_to_read || age_ms >= self.full_interval_ms / 2,
         }
     }
 
+    /// Returns true if no member has read the chain for about a day, and this member's turn to read it has come.
     pub(crate) fn is_daily_read_due(&self) -> bool {
-        let age_ms = self.last_read.map_or(self.full_age_ms, |read| read.age_ms);
-        age_ms >= DAILY_MS + self.turn.min(TURNS_MAX) * TURN_MS
+        let unread_ms = self.last_read.map_or(self.full_age_ms, |read| read.age_ms);
+        let turn_delay_ms = self.turn.min(TURNS_MAX) * TURN_MS;
+        unread_ms >= DAILY_MS + turn_delay_ms
     }
 
+    /// Returns true if the backoff after the last failed check is over, so that the check may be retried.
     fn has_backed_off(&self, failure: Failure) -> bool {
         let repeats = (failure.count - 1).min(16);
         let backoff_ms = match failure.cause {
@@ -153,7 +166,7 @@ impl Situation {
     }
 }
 
-/// The pause after a check that took this long.
+/// Returns the pause after a check that took `took_ms`. It limits the share of the time that checks take.
 pub(crate) fn pause_ms(took_ms: u64) -> u64 {
     (took_ms * (TIME_DIVISOR - 1)).min(PAUSE_MS_MAX)
 }

@@ -1,4 +1,4 @@
-//! Decides when a replaced target gets a marker that names its successor, and how long that marker counts.
+//! Decides when a replaced target gets a marker that names its successor.
 //!
 //! The marker states one fact: another target has this branch up to this Raft index. It is written once that is true,
 //! and counts while its own target reaches less far. So a cluster that returns need not delete it, no clock matters,
@@ -15,43 +15,50 @@ use crate::target::{ListedObject, find};
 
 /// The facts about a target that a member has left.
 pub(crate) struct Departure<'a> {
-    /// Its listing, sorted by id.
+    /// The listing of the former target, sorted by id.
     pub(crate) objects: &'a [ListedObject],
-    /// The most advanced backup or piece in the present target.
+    /// The most advanced backup or tail segment in the present target.
     pub(crate) newest: &'a ExistingBackup,
-    /// Whether that was surely written after the change. An earlier one may be in both targets as a copy.
+    /// True if `newest` was surely written after the change of targets. An earlier object may be in both as a copy.
     pub(crate) is_after_change: bool,
 }
 
+/// The next step for the marker in a former target.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Marking {
-    /// The marker belongs to this backup, and is deleted with it.
+    /// The marker is due. It belongs to the backup `base`, and is deleted with it.
     Write { base: String },
     /// The present target is not ahead yet.
     Wait,
-    /// It has a marker, or has no backup of this branch, or is the present target under another name.
+    /// The former target has a marker, or has no backup of this branch, or is the present target under another name.
     Needless,
 }
 
 impl Departure<'_> {
+    /// Decides whether the former target gets a marker now that points to the present target.
     pub(crate) fn decide(&self) -> Marking {
         let branch = self.newest.branch;
+        let Some(last_backup) = complete_backups(self.objects, Some(branch)).pop() else {
+            return Marking::Needless;
+        };
+
         let branches = Branches::of(self.objects, Some(branch));
-        let Some(base) = complete_backups(self.objects, Some(branch)).pop() else { return Marking::Needless };
-        let is_whole = |moved: &Move| self.has(&moved.marker.to_string());
-        if moves(self.objects, &branches).iter().any(is_whole) {
+        let known_moves = moves(self.objects, &branches);
+        let is_marked = known_moves.iter().any(|moved| self.has_complete(&moved.marker.to_string()));
+        if is_marked {
             return Marking::Needless;
         }
+
         if SuccessorEnd::at(self.newest).is_ahead_of(&branches) {
-            return Marking::Write { base: base.id };
+            return Marking::Write { base: last_backup.id };
         }
-        if self.is_after_change && self.has(&self.newest.id) {
-            return Marking::Needless;
-        }
-        Marking::Wait
+
+        let is_present_target = self.is_after_change && self.has_complete(&self.newest.id);
+        if is_present_target { Marking::Needless } else { Marking::Wait }
     }
 
-    fn has(&self, id: &str) -> bool {
+    /// Returns true if the former target has a complete object with this id.
+    fn has_complete(&self, id: &str) -> bool {
         find(self.objects, id).is_some_and(|object| object.is_complete)
     }
 }

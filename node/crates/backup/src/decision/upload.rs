@@ -10,11 +10,11 @@
 //!   last          the leader
 //! ```
 //!
-//! The turns begin anew while a member is heard to make [progress](crate::work) with that backup. So the next
+//! The turns start again while a member reports [progress](crate::work) with that backup. So the next
 //! member takes over when one is down or hangs. It builds on the other's last backup, because all members spool the
 //! entries. While the tail waits for a backup, a turn takes three seconds in place of thirty.
 //!
-//! Builds below feature level 6 tell no progress. Beside them, each turn is longer by the time that the backup may
+//! Builds below feature level 6 report no progress. Beside them, each turn is longer by the time that the backup may
 //! take.
 
 use kuorum_base::backoff;
@@ -40,10 +40,10 @@ const BYTES_PER_MS: u64 = 3_000;
 const SLOT_SKEW_MS_MAX: u64 = 10_000;
 /// How many entries a member may lag behind and still take backups. With the same lag a leader refuses proposals.
 const LAG_MAX: u64 = 5_000;
-/// A tail of this many pieces is replaced by an increment, whatever the schedule says. That bounds listings and
+/// A tail of this many tail segments is replaced by an increment, whatever the schedule says. That bounds listings and
 /// restores.
 const TAIL_SEGMENTS_MAX: u64 = 1_000;
-/// The member that takes the backups looks after the pieces. The others wait this many times as long.
+/// The member that takes the backups looks after the tail segments. The others wait this many times as long.
 const STANDBY_FACTOR: u64 = 3;
 /// A tail is stalled once a write has waited this much longer than the interval. A takeover takes less.
 const STALL_MS: u64 = 7_000;
@@ -63,10 +63,11 @@ pub(crate) struct Situation<'a> {
     /// See [`super::checking::Failure::calls_for_full`].
     pub(crate) is_uncheckable: bool,
     pub(crate) tail: TailFacts,
-    /// Whether a restore would take another cluster or another target for this one's successor.
+    /// True if a restore would take another cluster or another target for this one's successor.
     pub(crate) is_overshadowed: bool,
+    /// True if this member took the newest backup.
     pub(crate) owns_newest: bool,
-    /// Whether increments of the previous chain have overtaken this member's full backup while it was written.
+    /// True if increments of the previous chain have overtaken this member's full backup while it was written.
     pub(crate) trails_old_chain: bool,
     pub(crate) peer_work: PeerWork,
     pub(crate) member: MemberId,
@@ -74,7 +75,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) raft: RaftView,
     pub(crate) store_bytes: u64,
     pub(crate) spool_bytes: u64,
-    /// The part of the spool that the newest backup lacks.
+    /// The part of the spool that is not in the newest backup.
     pub(crate) backlog_bytes: u64,
     pub(crate) unix_ms: u64,
 }
@@ -82,7 +83,7 @@ pub(crate) struct Situation<'a> {
 /// The backups that other members are taking.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PeerWork {
-    /// Whether all members tell their progress.
+    /// True if all members report their progress.
     pub(crate) do_all_tell: bool,
     /// The time since one was last heard to make progress. `None` if none is running.
     pub(crate) full_idle_ms: Option<u64>,
@@ -102,29 +103,31 @@ pub(crate) enum Scheduler {
 /// Why this member can't add an increment to the newest chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChainEnd {
-    /// A backup of it is corrupt, or differs from the store.
+    /// A backup of the chain is corrupt, or differs from the store.
     Corrupt,
-    /// This member's recipients can't open it. They are new if it has not seen a chain for them yet.
+    /// This member's recipients can't open the chain. They are new if the member has not seen a chain for them yet.
     OtherKeys { are_new: bool },
-    /// Its last backup is dated in the future.
+    /// The last backup of the chain is dated in the future.
     Misdated,
-    /// This member lacks entries after it.
+    /// This member is missing entries after the chain's end.
     Gap,
 }
 
+/// The state of the tail, as far as it makes a backup due.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TailFacts {
-    /// `None` if only other members upload pieces.
+    /// `None` if only other members upload tail segments.
     pub(crate) interval_ms: Option<u64>,
     pub(crate) segments: u64,
     /// The age of the oldest write that no backup has.
     pub(crate) unsaved_ms: u64,
-    /// True if a piece is lost, or is encrypted for other keys than its chain.
+    /// True if a tail segment is lost, or is encrypted for other keys than its chain.
     pub(crate) needs_repair: bool,
-    /// True if this member has found a piece corrupt, or can't check it. No listing shows that to the others.
+    /// True if this member has found a tail segment corrupt, or can't check it. No listing shows that to the others.
     pub(crate) is_distrusted: bool,
 }
 
+/// A backup that is due.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Due {
     pub(crate) kind: Kind,
@@ -147,58 +150,105 @@ pub(crate) enum Urgency {
 }
 
 impl Situation<'_> {
-    /// Whether restore points would be lost by waiting for the interval. The schedule of the flags heeds that.
+    /// Returns true if restore points would be lost by waiting for the interval. The built-in schedule heeds that.
     pub(crate) fn is_urgent(&self) -> bool {
-        let is_useless_base = matches!(self.chain_end, Some(ChainEnd::Gap | ChainEnd::Misdated));
-        self.owns_newest && (self.has_large_backlog() || (is_useless_base && self.may_begin_chain))
+        let needs_new_chain = matches!(self.chain_end, Some(ChainEnd::Gap | ChainEnd::Misdated));
+        self.owns_newest && (self.has_large_backlog() || (needs_new_chain && self.may_begin_chain))
     }
 
+    /// Returns true if so many spooled bytes are in no backup that a backup should not wait for its interval.
     pub(crate) fn has_large_backlog(&self) -> bool {
         self.backlog_bytes > URGENT_BYTES
     }
 
-    /// The backup that is due. `planned` is the schedule's answer.
+    /// Returns the backup that is due, or `None` if there is none. `planned` is what the schedule asks for.
     pub(crate) fn due(&self, planned: &BackupAction) -> Option<Due> {
-        if self.failures > 0 && self.ages.full_ms < failure_backoff_ms(&self.schedule, self.failures) {
+        let is_backing_off = self.failures > 0 && self.ages.full_ms < failure_backoff_ms(&self.schedule, self.failures);
+        if is_backing_off {
             return None;
         }
-        let tail = self.tail;
-        let is_stalled = tail.interval_ms.is_some_and(|interval_ms| tail.unsaved_ms > interval_ms + STALL_MS);
-        let due = |kind, urgency| Some(Due { kind, urgency });
         if self.newest.is_none() {
-            let is_wanted = *planned != BackupAction::Nothing || tail.interval_ms.is_some();
-            let waits = failpoint::is_enabled(Failpoint::FirstBackupWaits);
-            return due(Kind::Full, if waits { Urgency::Scheduled } else { Urgency::Soon }).filter(|_| is_wanted);
+            return self.first_backup_due(planned);
         }
-        let next = if self.chain_end.is_some() { Kind::Full } else { Kind::Increment };
-        match (self.chain_end, planned) {
-            (Some(ChainEnd::Corrupt | ChainEnd::OtherKeys { are_new: true }), _) => due(Kind::Full, Urgency::Soon),
-            _ if self.is_uncheckable => due(Kind::Full, Urgency::Soon),
-            (Some(ChainEnd::Gap), _) if is_stalled && self.may_begin_chain => due(Kind::Full, Urgency::Soon),
-            (None, _) if tail.needs_repair => due(Kind::Increment, Urgency::Now),
-            _ if tail.is_distrusted => due(next, Urgency::Now),
-            (None | Some(ChainEnd::Gap), _) if self.is_overshadowed => due(next, Urgency::Soon),
-            // The others have released the entries that the new chain needs next.
-            (None, _) if self.trails_old_chain && self.owns_newest => due(Kind::Increment, Urgency::Now),
-            (_, BackupAction::Full) => due(Kind::Full, Urgency::Scheduled),
-            (_, BackupAction::Increment(_)) => due(next, Urgency::Scheduled),
-            _ if tail.segments >= TAIL_SEGMENTS_MAX * patience(self.owns_newest) => due(next, Urgency::Scheduled),
-            _ => None,
+        if let Some(due) = self.unscheduled_due() {
+            return Some(due);
         }
-    }
 
-    /// Whether this member takes an increment now, while it is busy with a full backup, a verification or a read-back.
-    pub(crate) fn wants_interim_increment(&self, planned: &BackupAction) -> bool {
-        let is_wanted = |due: &Due| match due.kind {
-            Kind::Increment => true,
-            Kind::Full if matches!(planned, BackupAction::Increment(_)) => true,
-            Kind::Full => self.waited_for_full_ms() >= self.schedule.increment_interval_ms || self.has_large_backlog(),
+        let has_long_tail = self.tail.segments >= TAIL_SEGMENTS_MAX * patience(self.owns_newest);
+        let kind = match planned {
+            BackupAction::Full => Kind::Full,
+            BackupAction::Increment(_) => self.next_kind(),
+            BackupAction::Nothing if has_long_tail => self.next_kind(),
+            BackupAction::Nothing => return None,
         };
-        let can_continue = self.owns_newest && self.chain_end.is_none();
-        can_continue && self.due(planned).filter(is_wanted).is_some_and(|due| self.wait_ms(due).is_some())
+        Some(Due { kind, urgency: Urgency::Scheduled })
     }
 
-    /// The time for which a due full backup has kept the schedule from asking for an increment.
+    /// Returns the backup that is due in a target without backups. The tail needs one, even if the schedule does not.
+    fn first_backup_due(&self, planned: &BackupAction) -> Option<Due> {
+        let is_wanted = *planned != BackupAction::Nothing || self.tail.interval_ms.is_some();
+        if !is_wanted {
+            return None;
+        }
+
+        let urgency =
+            if failpoint::is_enabled(Failpoint::FirstBackupWaits) { Urgency::Scheduled } else { Urgency::Soon };
+        Some(Due { kind: Kind::Full, urgency })
+    }
+
+    /// Returns the backup that is due whatever the schedule says, because the chain or its tail has a problem. Returns
+    /// `None` if there is no such problem.
+    fn unscheduled_due(&self) -> Option<Due> {
+        let tail = self.tail;
+        let can_continue_chain = self.chain_end.is_none();
+        let has_gap = self.chain_end == Some(ChainEnd::Gap);
+
+        let is_chain_unusable =
+            matches!(self.chain_end, Some(ChainEnd::Corrupt | ChainEnd::OtherKeys { are_new: true }));
+        let is_tail_stalled = tail.interval_ms.is_some_and(|interval_ms| tail.unsaved_ms > interval_ms + STALL_MS);
+        let tail_waits_for_chain = has_gap && is_tail_stalled && self.may_begin_chain;
+        if is_chain_unusable || self.is_uncheckable || tail_waits_for_chain {
+            return Some(Due { kind: Kind::Full, urgency: Urgency::Soon });
+        }
+
+        if (can_continue_chain && tail.needs_repair) || tail.is_distrusted {
+            return Some(Due { kind: self.next_kind(), urgency: Urgency::Now });
+        }
+
+        // A new backup shows a restore that this cluster is still alive.
+        if (can_continue_chain || has_gap) && self.is_overshadowed {
+            return Some(Due { kind: self.next_kind(), urgency: Urgency::Soon });
+        }
+
+        // The other members have released the entries that the new chain needs next.
+        if can_continue_chain && self.trails_old_chain && self.owns_newest {
+            return Some(Due { kind: Kind::Increment, urgency: Urgency::Now });
+        }
+        None
+    }
+
+    /// Returns the cheapest kind of backup that this member can take: an increment, if it can continue the chain.
+    fn next_kind(&self) -> Kind {
+        if self.chain_end.is_some() { Kind::Full } else { Kind::Increment }
+    }
+
+    /// Returns true if this member takes an increment now, while it is busy with a full backup, a verification or a
+    /// read-back. `planned` is what the schedule asks for.
+    pub(crate) fn wants_interim_increment(&self, planned: &BackupAction) -> bool {
+        let can_continue_chain = self.owns_newest && self.chain_end.is_none();
+        if !can_continue_chain {
+            return false;
+        }
+        let Some(due) = self.due(planned) else { return false };
+
+        let is_increment_due = due.kind == Kind::Increment || matches!(planned, BackupAction::Increment(_));
+        // A full backup that is due hides the need for an increment from the schedule.
+        let has_waited_too_long = self.waited_for_full_ms() >= self.schedule.increment_interval_ms;
+        let is_wanted = is_increment_due || has_waited_too_long || self.has_large_backlog();
+        is_wanted && self.wait_ms(due).is_some()
+    }
+
+    /// Returns the time for which a due full backup has kept the schedule from asking for an increment.
     fn waited_for_full_ms(&self) -> u64 {
         match self.scheduler {
             Scheduler::Flags => self.ages.tip_ms,
@@ -210,87 +260,117 @@ impl Situation<'_> {
         }
     }
 
-    /// Whether another member makes progress with the backup that is due.
+    /// Returns true if another member makes progress with the backup that is due, and this member leaves it to that
+    /// one.
     pub(crate) fn is_under_way(&self, due: Due) -> bool {
-        let PeerWork { full_idle_ms, increment_idle_ms, .. } = self.peer_work;
-        let idle_ms = if due.kind == Kind::Full { full_idle_ms } else { increment_idle_ms };
-        !self.owns_newest && due.urgency != Urgency::Now && idle_ms.is_some_and(|idle_ms| idle_ms < TURN_MS)
+        if self.owns_newest || due.urgency == Urgency::Now {
+            return false;
+        }
+
+        let peer_idle_ms = match due.kind {
+            Kind::Full => self.peer_work.full_idle_ms,
+            Kind::Increment => self.peer_work.increment_idle_ms,
+        };
+        peer_idle_ms.is_some_and(|idle_ms| idle_ms < TURN_MS)
     }
 
-    /// How long this member waits once a backup is due. `None` if it leaves that backup to the others.
+    /// Returns how long this member waits for its turn once a backup is due. Returns `None` if it leaves the backup to
+    /// the others: it knows no leader, it lags, or it is not a voter.
     pub(crate) fn wait_ms(&self, due: Due) -> Option<u64> {
-        let leader = self.raft.leader.filter(|_| self.raft.committed.since(self.raft.applied) <= LAG_MAX)?;
+        let leader = self.raft.leader?;
+        if self.raft.committed.since(self.raft.applied) > LAG_MAX {
+            return None;
+        }
+
+        // The followers come first, by id, and the leader last.
         let mut voters: Vec<&Peer> = self.members.iter().filter(|member| !member.is_learner).collect();
         voters.sort_by_key(|voter| (voter.id == leader, voter.id));
         let rank = voters.iter().position(|voter| voter.id == self.member)? as u64;
         if self.owns_newest || voters.len() == 1 {
             return Some(0);
         }
+
         let duration_ms = self.duration_ms(due.kind);
-        match (due.urgency, self.newest) {
-            (Urgency::Now, _) => Some(0),
-            (Urgency::Soon, None) => {
-                let is_published = voters.iter().all(|voter| voter.data_dir != 0);
-                Some(rank * (SHORT_TURN_MS + duration_ms) + if is_published { 0 } else { PUBLICATION_MS })
+        let wait_ms = match due.urgency {
+            Urgency::Now => 0,
+            // The first backup has no owner to wait for.
+            Urgency::Soon if self.newest.is_none() => {
+                let have_all_published = voters.iter().all(|voter| voter.data_dir != 0);
+                let publication_ms = if have_all_published { 0 } else { PUBLICATION_MS };
+                rank * (SHORT_TURN_MS + duration_ms) + publication_ms
             }
-            (Urgency::Soon, Some(_)) => Some((rank + 1) * SHORT_TURN_MS + rank * duration_ms),
-            (Urgency::Scheduled, _) => Some((rank + 1) * (TURN_MS + duration_ms)),
-        }
+            Urgency::Soon => (rank + 1) * SHORT_TURN_MS + rank * duration_ms,
+            Urgency::Scheduled => (rank + 1) * (TURN_MS + duration_ms),
+        };
+        Some(wait_ms)
     }
 
-    /// Whether the newest backup suggests that its member is alive, and sees to a scheduled backup. That member takes
-    /// an increment right before each full backup.
+    /// Returns true if this member leaves a scheduled backup to the owner, the member that took the newest backup.
+    ///
+    /// The owner takes an increment right before each full backup. So a recent backup suggests that it is at work.
     pub(crate) fn is_left_to_owner(&self, due: Due) -> bool {
-        let Some(newest) = self.newest.filter(|_| !self.owns_newest && due.urgency == Urgency::Scheduled) else {
+        if self.owns_newest || due.urgency != Urgency::Scheduled {
             return false;
-        };
+        }
+        let Some(newest) = self.newest else { return false };
+
         match self.scheduler {
             Scheduler::Flags => {
                 let recent_ms = self.schedule.increment_interval_ms.min(TURN_MS_MAX) + self.duration_ms(due.kind);
-                // That member may keep taking increments while each full backup fails.
+                // The owner may keep taking increments while each full backup fails.
                 let is_full_late = due.kind == Kind::Full
                     && self.ages.full_ms > self.schedule.full_interval_ms.saturating_add(recent_ms);
                 !is_full_late && self.ages.tip_ms < recent_ms
             }
             // A plugin's intervals are unknown. The sign is an increment that has followed its call for a full backup.
-            Scheduler::Plugin { full_due_ms } => full_due_ms.is_some_and(|due_ms| {
-                let is_late = self.unix_ms.abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(Kind::Full);
-                newest.base.is_some() && newest.taken_ms + SLOT_SKEW_MS_MAX >= due_ms && !is_late
-            }),
+            Scheduler::Plugin { full_due_ms: Some(due_ms) } => {
+                let increment_has_followed = newest.base.is_some() && newest.taken_ms + SLOT_SKEW_MS_MAX >= due_ms;
+                let is_full_late = self.unix_ms.abs_diff(due_ms) > TURN_MS_MAX + self.duration_ms(Kind::Full);
+                increment_has_followed && !is_full_late
+            }
+            Scheduler::Plugin { full_due_ms: None } => false,
         }
     }
 
-    /// How long a backup may take on a member that tells no progress.
+    /// Returns how long a backup may take on a member that reports no progress. Returns 0 if all members report it.
     fn duration_ms(&self, kind: Kind) -> u64 {
-        match (kind, self.newest) {
-            _ if self.peer_work.do_all_tell => 0,
-            (Kind::Full, Some(_)) => self.store_bytes / BYTES_PER_MS,
-            // Perhaps no other member takes backups.
-            (Kind::Full, None) => (self.store_bytes / BYTES_PER_MS).min(TURN_MS_MAX),
-            (Kind::Increment, _) => self.spool_bytes / BYTES_PER_MS,
+        if self.peer_work.do_all_tell {
+            return 0;
+        }
+
+        match kind {
+            // Perhaps no other member takes backups, so the wait for the first one is bounded.
+            Kind::Full if self.newest.is_none() => (self.store_bytes / BYTES_PER_MS).min(TURN_MS_MAX),
+            Kind::Full => self.store_bytes / BYTES_PER_MS,
+            Kind::Increment => self.spool_bytes / BYTES_PER_MS,
         }
     }
 }
 
-/// Whether a member with these keys may continue a chain. Its full backup comes first.
+/// Returns true if a member that encrypts for the recipients `own` may continue a chain. `chain` has the recipients of
+/// each backup, beginning with the full one.
 ///
 /// A member without recipients continues any chain: a new one would hold the whole store in plaintext.
 pub(crate) fn fits_chain(own: Keys, mut chain: impl Iterator<Item = Keys>) -> bool {
     if own == Keys::Plain || failpoint::is_enabled(Failpoint::NewKeyContinuesChain) {
         return true;
     }
-    chain.next().is_none_or(|full| own.may_equal(full)) && chain.all(|increment| own.may_open(increment))
+
+    let fits_full = chain.next().is_none_or(|full| own.may_equal(full));
+    fits_full && chain.all(|increment| own.may_open(increment))
 }
 
-/// The factor on the times for which a member leaves the pieces alone.
+/// Returns the factor by which a member lengthens its waits before it acts on tail segments. The member that took the
+/// newest backup acts first, and the others are standbys.
 pub(crate) fn patience(owns_newest: bool) -> u64 {
     if owns_newest { 1 } else { STANDBY_FACTOR }
 }
 
-/// The backoff between full backups after this many corrupt ones. The cause may be in this member or in the target.
-/// Without exponential backoff those backups would fill any target.
+/// Returns the backoff between full backups after this many corrupt ones. The cause may be in this member or in the
+/// target. Without exponential backoff those backups would fill any target.
 fn failure_backoff_ms(schedule: &BuiltinBackupSchedule, failures: u32) -> u64 {
-    backoff::doubled_ms(schedule.increment_interval_ms, (failures - 1).min(16), schedule.full_interval_ms)
+    let doublings = (failures - 1).min(16);
+    backoff::doubled_ms(schedule.increment_interval_ms, doublings, schedule.full_interval_ms)
 }
 
 #[cfg(test)]

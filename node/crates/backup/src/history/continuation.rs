@@ -1,9 +1,9 @@
 //! Decides which branch in the target a member continues.
 //!
-//! A member compares the newest backup and piece of each branch with its Raft log. If the entries differ, it leaves
-//! that branch and starts a new one. If they match, it joins that branch. So the members of a cluster agree without
-//! exchanging messages, and no chain mixes two branches. If several match, the one that began last counts: it has
-//! forked from the others.
+//! A member compares the newest backup and tail segment of each branch with its Raft log. If the entries differ, it
+//! leaves that branch and starts a new one. If they match, it joins that branch. So the members of a cluster agree
+//! without exchanging messages, and no chain mixes two branches. If several match, the one that began last counts: it
+//! has forked from the others.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,9 @@ use crate::target::{ListedObject, find};
 /// The relation of a backup to this member's Raft log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Relation {
+    /// The backup has this member's entries.
     Own,
+    /// The backup comes from another Raft log.
     Foreign,
     /// The spool does not have the backup's last entry.
     Unknown,
@@ -40,6 +42,7 @@ pub(crate) enum Barrier {
     ReadIndex,
 }
 
+/// The branch that a member's next backup belongs to.
 pub(crate) enum Continuation {
     /// `is_final` is false while the id is only derived.
     Known { branch: u64, is_final: bool },
@@ -63,6 +66,7 @@ pub(crate) struct RecordedState<'a> {
     pub(crate) shares_log_with: &'a dyn Fn(&str) -> bool,
 }
 
+/// The facts from which a member finds its branch.
 pub(crate) struct Evidence<'a> {
     pub(crate) member: MemberId,
     pub(crate) members: &'a [Peer],
@@ -71,87 +75,121 @@ pub(crate) struct Evidence<'a> {
     pub(crate) state: RecordedState<'a>,
     pub(crate) objects: &'a [ListedObject],
     pub(crate) segments: &'a Segments,
-    /// Compares the end of a backup or a piece with this member's Raft log.
+    /// Compares the end of a backup or a tail segment with this member's Raft log.
     pub(crate) compare: &'a dyn Fn(LogPoint, Barrier) -> Relation,
 }
 
 impl Evidence<'_> {
-    /// `all` has the backups of every branch with this cluster's id.
+    /// Decides which branch this member continues. `all` has the backups of every branch with this cluster's id.
     pub(crate) fn continuation(&self, all: &[ExistingBackup]) -> Continuation {
         let recorded = self.state.branch;
-        let (mut best, mut left) = (None::<Candidate>, None);
         let branches: BTreeSet<u64> = all.iter().map(|backup| backup.branch).collect();
-        for branch in branches.iter().copied().filter(|branch| !(self.state.has_left)(*branch)) {
-            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.branch == branch).cloned().collect();
-            let (Some(full), Some(newest)) = (newest_full(&backups), tip(&backups)) else { continue };
-            let is_recorded = recorded == Some(branch);
-            if recorded.is_some() && !is_recorded && self.is_of_another_lone_member(newest) {
+
+        let mut best: Option<Candidate> = None;
+        // The newest backup of the recorded branch, if it comes from another Raft log.
+        let mut foreign_backup = None;
+        for &branch in &branches {
+            if (self.state.has_left)(branch) {
                 continue;
             }
-            // Other branches need no read index: they count only if the spool has their last entry.
-            let is_candidate = is_recorded || (recorded.is_none() && self.may_adopt(full, newest));
-            let mut relation = self.relation(newest, if is_candidate { Barrier::ReadIndex } else { Barrier::None });
-            if (relation == Relation::Own || is_candidate) && self.has_foreign_tail(newest) {
-                relation = Relation::Foreign;
-            }
-            if relation == Relation::Own || (relation == Relation::Unknown && is_candidate) {
+            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.branch == branch).cloned().collect();
+            let Some(full) = newest_full(&backups) else { continue };
+            let Some(newest) = tip(&backups) else { continue };
+
+            if self.may_continue(full, newest) {
                 let is_named = self.origin_of(&newest.id).is_some();
-                best = best.max(Some(Candidate { first_id: backups[0].id.clone(), branch, is_named }));
-            } else if is_recorded {
-                left = Some(newest.id.clone());
+                let candidate = Candidate { first_id: backups[0].id.clone(), branch, is_named };
+                best = best.max(Some(candidate));
+            } else if recorded == Some(branch) {
+                foreign_backup = Some(newest.id.clone());
             }
         }
-        match (best, left, recorded) {
-            (Some(best), ..) => Continuation::Known { branch: best.branch, is_final: best.is_named },
-            (None, Some(foreign), _) => Continuation::Forked { foreign },
-            (None, None, Some(branch)) => Continuation::Known { branch, is_final: true },
-            (None, None, None) => Continuation::First { taken: branches },
+
+        if let Some(best) = best {
+            return Continuation::Known { branch: best.branch, is_final: best.is_named };
+        }
+        if let Some(foreign) = foreign_backup {
+            return Continuation::Forked { foreign };
+        }
+        match recorded {
+            Some(branch) => Continuation::Known { branch, is_final: true },
+            None => Continuation::First { taken: branches },
         }
     }
 
+    /// Returns true if this member may continue the branch whose newest chain leads from `full` to `newest`.
+    fn may_continue(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
+        // A branch that is presumed to be the member's own counts until its Raft log is found to differ.
+        let is_presumed_own = match self.state.branch {
+            Some(recorded) if recorded == newest.branch => true,
+            Some(_) if self.is_of_another_lone_member(newest) => return false,
+            Some(_) => false,
+            None => self.may_adopt(full, newest),
+        };
+
+        // Other branches need no read index: they count only if the spool has their last entry.
+        let barrier = if is_presumed_own { Barrier::ReadIndex } else { Barrier::None };
+        let relation = self.relation(newest, barrier);
+        if relation != Relation::Own && !is_presumed_own {
+            return false;
+        }
+        !self.has_foreign_tail(newest) && relation != Relation::Foreign
+    }
+
+    /// Returns the origin of a listed backup, or `None` if an older build took it.
     fn origin_of(&self, id: &str) -> Option<BackupOrigin> {
-        BackupOrigin::of(&find(self.objects, id)?.meta)
+        let object = find(self.objects, id)?;
+        BackupOrigin::of(&object.meta)
     }
 
-    /// Whether another member took a backup as the only one of its cluster. After `--force-new-cluster`, its first
-    /// backup may still match the Raft log of the members that it has left.
+    /// Returns true if another member took this backup as the only member of its cluster. After `--force-new-cluster`,
+    /// its first backup may still match the Raft log of the members that it has left.
     fn is_of_another_lone_member(&self, backup: &ExistingBackup) -> bool {
-        let members = self.members;
-        let own = members.iter().find(|member| member.id == self.member);
-        let own = own.map(|member| lower_half(member.data_dir));
-        self.origin_of(&backup.id).is_some_and(|origin| matches!(origin.members[..], [lone] if Some(lone) != own))
+        let Some(origin) = self.origin_of(&backup.id) else { return false };
+        let [lone_directory] = origin.members[..] else { return false };
+
+        let this_member = self.members.iter().find(|member| member.id == self.member);
+        this_member.is_none_or(|member| lower_half(member.data_dir) != lone_directory)
     }
 
-    /// Whether a member that has no branch yet may adopt this one.
+    /// Returns true if a member that has no branch yet may adopt the one whose newest chain leads from `full` to
+    /// `newest`. The backups must name a data directory of this cluster, unless an older build took them.
     fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
-            Some(origin) => self.directories.iter().any(|member| origin.members.contains(member)),
+            Some(origin) => self.directories.iter().any(|directory| origin.members.contains(directory)),
             None => (self.state.shares_log_with)(&full.id),
         }
     }
 
+    /// Finds out whether a backup comes from this member's Raft log. If the spool does not have the backup's last
+    /// entry, the member's own records decide.
     fn relation(&self, backup: &ExistingBackup, barrier: Barrier) -> Relation {
-        let last_taken = self.state.last_taken;
         let origin = self.origin_of(&backup.id);
         let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.tail) };
-        // A copy of this member may have chosen the same id, so the log counts for more.
-        let has_own_id = last_taken.is_some_and(|(id, _)| id == backup.id);
-        match (self.compare)(end, if has_own_id { Barrier::None } else { barrier }) {
-            Relation::Unknown if has_own_id => return Relation::Own,
-            Relation::Unknown => {}
-            known @ (Relation::Own | Relation::Foreign) => return known,
+        let is_last_taken = self.state.last_taken.is_some_and(|(id, _)| id == backup.id);
+
+        // A copy of this member may have chosen the same id, so the log counts for more than the id.
+        let barrier = if is_last_taken { Barrier::None } else { barrier };
+        let by_log = (self.compare)(end, barrier);
+        if by_log != Relation::Unknown {
+            return by_log;
         }
-        // Only a copy of this single member's data directory can have taken the backup.
+        if is_last_taken {
+            return Relation::Own;
+        }
+
+        // In a cluster of one member, only a copy of its data directory can have taken the backup.
         let is_alone = self.members.len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.directories);
-        let is_later = last_taken.is_none_or(|(_, index)| backup.index > index);
         let is_suspect = self.state.is_forced || (is_of_copy && self.state.branch.is_some());
-        if is_later && is_suspect { Relation::Foreign } else { Relation::Unknown }
+        let is_after_last_taken = self.state.last_taken.is_none_or(|(_, index)| backup.index > index);
+        if is_suspect && is_after_last_taken { Relation::Foreign } else { Relation::Unknown }
     }
 
-    /// Whether the pieces after a backup have entries that are not in this member's Raft log, as after a rollback.
+    /// Returns true if the tail segments after a backup have entries that are not in this member's Raft log, as after a
+    /// rollback.
     fn has_foreign_tail(&self, newest: &ExistingBackup) -> bool {
-        let last = self.segments.last(newest.branch).filter(|last| !last.is_covered_by(newest));
-        last.is_some_and(|last| (self.compare)(last.end, Barrier::ReadIndex) == Relation::Foreign)
+        let Some(last) = self.segments.last(newest.branch) else { return false };
+        !last.is_covered_by(newest) && (self.compare)(last.end, Barrier::ReadIndex) == Relation::Foreign
     }
 }

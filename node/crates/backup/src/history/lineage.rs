@@ -1,4 +1,4 @@
-//! The line from a cluster back through its restores and forced starts.
+//! The *line* of a branch: the branch and its ancestors, back through its restores and forced starts.
 //!
 //! ```text
 //! parent   1 ... 40 | 41 ... 55                      41 to 55 were given up
@@ -22,90 +22,120 @@ pub struct Segment {
 }
 
 impl Branch {
-    /// Whether the two have run with the same peer URLs and token.
+    /// Returns true if the two branches ran with the same peer URLs and token.
     pub(crate) fn has_flags_of(&self, other: &Self) -> bool {
         self.cluster == other.cluster || !self.initial_members.is_disjoint(&other.initial_members)
     }
 }
 
 impl Branches {
-    /// A branch, and then its ancestors as far as the target has them.
+    /// Returns the line of a branch: the branch itself, and then its ancestors as far as the target has them.
     pub fn line(&self, id: u64) -> Vec<Segment> {
         let mut line: Vec<Segment> = Vec::new();
         let mut next = self.get(id);
         let mut through = i64::MAX;
-        // Corrupt metadata could form a cycle.
-        while let Some(branch) = next.filter(|branch| line.iter().all(|known| known.branch != branch.id)) {
+        while let Some(branch) = next {
+            // Corrupt metadata could form a cycle.
+            if line.iter().any(|known| known.branch == branch.id) {
+                break;
+            }
+
             next = branch.parent.and_then(|parent| self.get(parent.branch?));
-            let parent = branch.parent.filter(|_| next.is_some());
-            // The oldest one is read as far back as its MVCC history goes.
-            line.push(Segment { branch: branch.id, after: parent.map_or(0, Parent::bumped_revision), through });
-            through = parent.map_or(0, |parent| parent.revision.min(through));
+            if let Some(parent) = branch.parent
+                && next.is_some()
+            {
+                line.push(Segment { branch: branch.id, after: parent.bumped_revision(), through });
+                through = through.min(parent.revision);
+            } else {
+                // The oldest branch is read as far back as its MVCC history goes.
+                line.push(Segment { branch: branch.id, after: 0, through });
+            }
         }
         line
     }
 
+    /// Returns true if `ancestor` is the parent of the branch `child`, or an earlier branch of its line.
     pub(crate) fn descends_from(&self, child: u64, ancestor: u64) -> bool {
         self.line(child).iter().skip(1).any(|segment| segment.branch == ancestor)
     }
 
-    /// Whether a revision that both have passed can only mean that of the other. This one has inherited or skipped it.
+    /// Returns true if a revision that both branches have passed can only mean the state in `other`. That is so if
+    /// `own` inherited the revision from `other`, or skipped it by a revision bump.
     pub(crate) fn defers_to(&self, own: u64, other: u64, revision: i64) -> bool {
-        let Some((own, other)) = self.get(own).zip(self.get(other)).filter(|_| own != other) else { return false };
+        if own == other {
+            return false;
+        }
+        let Some(own) = self.get(own) else { return false };
+        let Some(other) = self.get(other) else { return false };
+
         let line = self.line(own.id);
-        if let Some(ancestor) = line.iter().skip(1).find(|segment| segment.branch == other.id)
-            && revision <= ancestor.through
-        {
+        let as_ancestor = line.iter().skip(1).find(|segment| segment.branch == other.id);
+        let is_inherited = as_ancestor.is_some_and(|ancestor| revision <= ancestor.through);
+        if is_inherited {
             return true;
         }
-        let is_related = own.has_flags_of(other) || line.last().map(|root| root.branch) == self.root_of(other.id);
-        is_related
-            && revision < own.first_revision_min
-            && other.first_revision_min <= revision
-            && self.has_skipped(&line, revision)
+
+        let is_related = own.has_flags_of(other) || self.root_of(own.id) == self.root_of(other.id);
+        let only_other_can_have_it = other.first_revision_min <= revision && revision < own.first_revision_min;
+        is_related && only_other_can_have_it && self.has_skipped(&line, revision)
     }
 
-    /// False if the line has a state of its own at this revision.
+    /// Returns true if a line has jumped over a revision, and false if it has a state of its own at that revision.
     fn has_skipped(&self, line: &[Segment], revision: i64) -> bool {
         for branch in line.iter().filter_map(|segment| self.get(segment.branch)) {
-            match branch.parent {
-                Some(Parent { branch: Some(_), revision: inherited, .. }) if revision <= inherited => {}
-                // It was skipped, or nothing says where it came from.
-                Some(_) | None => return revision < branch.first_revision_min,
+            let is_inherited =
+                branch.parent.is_some_and(|parent| parent.branch.is_some() && revision <= parent.revision);
+            if !is_inherited {
+                // A revision from before the branch began was skipped, or nothing says where it came from.
+                return revision < branch.first_revision_min;
             }
         }
         false
     }
 
+    /// Returns the oldest branch in the line of the branch `id`.
     fn root_of(&self, id: u64) -> Option<u64> {
         self.line(id).last().map(|root| root.branch)
     }
 
-    /// The likely parent of a branch that names none: the last one before it that had the same flags.
+    /// Guesses the parent of a branch that names none: the last earlier branch that has data and had the same flags.
+    /// Returns `None` if there is no such branch, or if the branch names its parent.
     pub fn predecessor(&self, id: u64) -> Option<u64> {
-        let own = self.get(id).filter(|own| own.parent.is_none_or(|parent| parent.branch.is_none()))?;
-        let earlier = self.iter().filter(|other| other.first_ms() < own.first_ms() && !other.is_empty());
-        Some(earlier.filter(|other| own.has_flags_of(other)).max_by_key(|other| other.first_ms())?.id)
+        let own = self.get(id)?;
+        if own.parent.is_some_and(|parent| parent.branch.is_some()) {
+            return None;
+        }
+
+        let with_data = self.earlier_with_same_flags(own).filter(|other| !other.is_empty());
+        let last = with_data.max_by_key(|other| other.first_ms())?;
+        Some(last.id)
     }
 
-    /// The highest revision of an earlier cluster with the same flags, if the bump of this one has not passed it.
+    /// Checks whether the revision bump of the branch `id` was too small. Returns the highest revision of an earlier
+    /// cluster with the same flags, if the bump did not pass it. Returns `None` if it did, or if there was no bump.
     pub(crate) fn reused_revision(&self, id: u64) -> Option<i64> {
         let own = self.get(id)?;
-        let began_at = own.parent.filter(|parent| parent.bump > 0)?.bumped_revision();
-        let earlier = self.iter().filter(|other| other.first_ms() < own.first_ms() && own.has_flags_of(other));
-        earlier.map(|other| other.newest.revision).max().filter(|highest| *highest > began_at)
+        let parent = own.parent.filter(|parent| parent.bump > 0)?;
+
+        let highest = self.earlier_with_same_flags(own).map(|other| other.newest.revision).max()?;
+        if highest > parent.bumped_revision() { Some(highest) } else { None }
     }
 
-    /// The oldest first.
+    /// Returns the branches that began before `own`, and ran with the same peer URLs and token.
+    fn earlier_with_same_flags<'a>(&'a self, own: &'a Branch) -> impl Iterator<Item = &'a Branch> {
+        self.iter().filter(|other| other.first_ms() < own.first_ms() && own.has_flags_of(other))
+    }
+
+    /// Returns the summary of each branch, the oldest first.
     pub fn summaries(&self) -> Vec<BackupCluster> {
-        let mut all = Vec::from_iter(self.iter().filter_map(|branch| self.summary(branch.id)));
-        all.sort_by_key(|cluster| cluster.first_ms);
-        all
+        let mut summaries: Vec<BackupCluster> = self.iter().filter_map(|branch| self.summary(branch.id)).collect();
+        summaries.sort_by_key(|cluster| cluster.first_ms);
+        summaries
     }
 
+    /// Returns the summary of a branch as the API shows it, without its backups. Returns `None` for an unknown id.
     pub fn summary(&self, id: u64) -> Option<BackupCluster> {
         let branch = self.get(id)?;
-        let name_of = |id| self.get(id).map_or(id, |listed| self.name_of(listed));
         Some(BackupCluster {
             id: self.name_of(branch),
             history: id,
@@ -114,14 +144,21 @@ impl Branches {
             first_ms: branch.first_ms(),
             last_ms: branch.newest.taken_ms,
             last_revision: branch.newest.revision,
-            parent: branch
-                .parent
-                .map(|parent| BackupParent { id: parent.branch.map_or(0, name_of), revision: parent.revision }),
+            parent: branch.parent.map(|parent| self.parent_summary(parent)),
             backups: Vec::new(),
         })
     }
 
-    /// The value of `--restore-cluster` for a branch, with what tells it from the others.
+    /// Returns a parent as the API shows it. The id 0 stands for a snapshot file.
+    fn parent_summary(&self, parent: Parent) -> BackupParent {
+        let id = match parent.branch {
+            Some(id) => self.get(id).map_or(id, |listed| self.name_of(listed)),
+            None => 0,
+        };
+        BackupParent { id, revision: parent.revision }
+    }
+
+    /// Returns the value of `--restore-cluster` for a branch, followed by its description in parentheses.
     pub fn label(&self, id: u64) -> String {
         match self.summary(id) {
             Some(cluster) => format!("{:x} ({})", cluster.id, describe_cluster(&cluster)),
@@ -130,15 +167,20 @@ impl Branches {
     }
 }
 
-/// Its members, its times and its parent, for people.
+/// Describes a cluster for people: its members, the times of its backups, its last revision and its parent.
 pub fn describe_cluster(cluster: &BackupCluster) -> String {
     let BackupCluster { member_names, member_count, first_ms, last_ms, last_revision, parent, .. } = cluster;
+
     let names = member_names.join(", ");
-    let members = match (*member_count as usize).saturating_sub(member_names.len()) {
-        _ if names.is_empty() => "members not recorded".to_owned(),
-        0 => format!("members {names}"),
-        more => format!("members {names} and {more} more"),
+    let unnamed = (*member_count as usize).saturating_sub(member_names.len());
+    let members = if names.is_empty() {
+        "members not recorded".to_owned()
+    } else if unnamed == 0 {
+        format!("members {names}")
+    } else {
+        format!("members {names} and {unnamed} more")
     };
+
     let parent = match parent {
         None => String::new(),
         Some(BackupParent { id: 0, revision }) => format!("; came from a snapshot of revision {revision}"),

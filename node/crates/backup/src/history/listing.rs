@@ -9,76 +9,108 @@ use super::origin;
 use crate::marker::{MarkerKind, Markers};
 use crate::target::{ListedObject, ObjectMeta};
 
-/// The last full backup of one branch, and the increments that follow it. Empty without a full backup.
+/// Returns the last full backup of one branch, and the increments that follow it. Empty without a full backup.
 pub(crate) fn newest_chain(backups: &[ExistingBackup]) -> Vec<&ExistingBackup> {
-    newest_full(backups).map(|full| chain_from(backups, full)).unwrap_or_default()
+    match newest_full(backups) {
+        Some(full) => chain_from(backups, full),
+        None => Vec::new(),
+    }
 }
 
-/// The complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one branch.
+/// Returns the complete backups in a target's listing, sorted by id. `cluster` selects one cluster or one branch.
 pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -> Vec<ExistingBackup> {
     let markers = Markers::of(objects);
-    let backup = |object: &ListedObject| {
-        let meta = &object.meta;
-        let name = BackupId::parse(&meta.id)?;
-        let is_backup = match name.kind {
-            BackupKind::Full => meta.base.is_none(),
-            BackupKind::Increment => meta.base.is_some(),
-            BackupKind::Marker => false,
-        };
-        is_backup.then(|| ExistingBackup {
-            id: meta.id.clone(),
-            base: meta.base.clone(),
-            revision: name.revision.0,
-            index: meta.raft_index,
-            branch: 0,
-            taken_ms: name.taken_ms,
-            bytes: object.bytes,
-            is_verified: markers.has(&meta.id, MarkerKind::Verified),
-        })
-    };
     let mut complete: Vec<&ListedObject> = objects.iter().filter(|object| object.is_complete).collect();
     complete.sort_by_key(|object| &object.meta.id);
-    let (mut all, metas): (Vec<ExistingBackup>, Vec<&ObjectMeta>) =
-        complete.into_iter().filter_map(|object| Some((backup(object)?, &object.meta))).unzip();
+
+    // The branch of a backup may follow from its neighbours, so all get theirs before any is left out.
+    let mut all = Vec::new();
+    let mut metas: Vec<&ObjectMeta> = Vec::new();
+    for object in complete {
+        if let Some(backup) = as_backup(object, &markers) {
+            all.push(backup);
+            metas.push(&object.meta);
+        }
+    }
     origin::assign(&mut all, &metas);
-    let is_named = |(backup, meta): &(ExistingBackup, &ObjectMeta)| {
-        cluster.is_none_or(|id| id == meta.cluster || id == backup.branch)
+
+    let mut selected = Vec::new();
+    for (backup, meta) in all.into_iter().zip(metas) {
+        if cluster.is_none_or(|id| id == meta.cluster || id == backup.branch) {
+            selected.push(backup);
+        }
+    }
+
+    extend_verification_to_bases(&mut selected);
+    revoke_verification(&mut selected, |id| markers.has(id, MarkerKind::Corrupt));
+    selected
+}
+
+/// Describes an object as a backup, whose branch is not set yet. Returns `None` if the object is not a backup.
+fn as_backup(object: &ListedObject, markers: &Markers) -> Option<ExistingBackup> {
+    let meta = &object.meta;
+    let id = BackupId::parse(&meta.id)?;
+    let is_backup = match id.kind {
+        BackupKind::Full => meta.base.is_none(),
+        BackupKind::Increment => meta.base.is_some(),
+        BackupKind::Marker => false,
     };
-    let mut complete_backups: Vec<ExistingBackup> =
-        all.into_iter().zip(metas).filter(is_named).map(|(backup, _)| backup).collect();
-    // Verifying a backup restores its whole chain, so its bases count as verified.
+    if !is_backup {
+        return None;
+    }
+
+    Some(ExistingBackup {
+        id: meta.id.clone(),
+        base: meta.base.clone(),
+        revision: id.revision.0,
+        index: meta.raft_index,
+        branch: 0,
+        taken_ms: id.taken_ms,
+        bytes: object.bytes,
+        is_verified: markers.has(&meta.id, MarkerKind::Verified),
+    })
+}
+
+/// Marks the bases of each verified backup as verified too, since a verification restores the whole chain. A backup
+/// whose chain is broken no longer counts as verified. `backups` is sorted by id.
+fn extend_verification_to_bases(backups: &mut [ExistingBackup]) {
     let mut verified: BTreeSet<String> = BTreeSet::new();
-    for backup in complete_backups.iter().rev().filter(|backup| backup.is_verified) {
-        if !verified.contains(&backup.id) {
-            let chain = chain(&complete_backups, &backup.id).unwrap_or_default();
+    for backup in backups.iter().rev() {
+        if backup.is_verified && !verified.contains(&backup.id) {
+            let chain = chain(backups, &backup.id).unwrap_or_default();
             verified.extend(chain.into_iter().map(|backup| backup.id.clone()));
         }
     }
-    complete_backups.iter_mut().for_each(|backup| backup.is_verified = verified.contains(&backup.id));
-    revoke_verification(&mut complete_backups, |id| markers.has(id, MarkerKind::Corrupt));
-    complete_backups
+
+    for backup in backups {
+        backup.is_verified = verified.contains(&backup.id);
+    }
 }
 
-/// Takes `is_verified` from the corrupt backups, and from all that build on them. `backups` is sorted by id.
+/// Clears `is_verified` in the corrupt backups, and in all that build on them. `backups` is sorted by id.
 pub(crate) fn revoke_verification(backups: &mut [ExistingBackup], is_corrupt: impl Fn(&str) -> bool) {
     let mut revoked = BTreeSet::new();
     for backup in backups {
-        if is_corrupt(&backup.id) || backup.base.as_ref().is_some_and(|base| revoked.contains(base)) {
+        let has_revoked_base = backup.base.as_ref().is_some_and(|base| revoked.contains(base));
+        if is_corrupt(&backup.id) || has_revoked_base {
             backup.is_verified = false;
             revoked.insert(backup.id.clone());
         }
     }
 }
 
-/// The verification markers, each as its own id and the id of the verified backup.
+/// Returns the complete verification markers in a listing, each as its own id and the id of the verified backup.
 pub(crate) fn markers(objects: &[ListedObject]) -> impl Iterator<Item = (&str, &str)> {
     let complete = objects.iter().filter(|object| object.is_complete);
     complete.filter_map(|object| {
-        let is_marker = BackupId::parse(&object.meta.id)?.kind == BackupKind::Marker;
-        Some((object.meta.id.as_str(), object.meta.base.as_deref()?)).filter(|_| is_marker)
+        if BackupId::parse(&object.meta.id)?.kind != BackupKind::Marker {
+            return None;
+        }
+        Some((object.meta.id.as_str(), object.meta.base.as_deref()?))
     })
 }
 
+/// Returns the sum of the sizes of these backups.
 pub(crate) fn total_bytes<'a>(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> u64 {
     backups.into_iter().map(|backup| backup.bytes).fold(0, u64::saturating_add)
 }

@@ -1,4 +1,6 @@
 //! The branches whose newer backups are in another target.
+//!
+//! A marker says how far the other target reaches. It counts while its own target reaches less far.
 
 use std::fmt;
 
@@ -18,10 +20,13 @@ pub struct Move {
     pub(crate) place: Option<String>,
 }
 
-/// The markers that count, one for each branch at most. So does one whose content is damaged.
+/// Returns the move of each branch whose newer backups are in another target. A marker counts even if its content is
+/// corrupt, since the listing has the facts.
 pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> {
-    let mut moves = Vec::from_iter(objects.iter().filter_map(Move::of));
+    let mut moves: Vec<Move> = objects.iter().filter_map(Move::of).collect();
     moves.retain(|moved| moved.end.is_ahead_of(branches));
+
+    // Keep the marker of each branch that reaches furthest.
     moves.sort_by_key(|moved| (moved.end.branch, moved.end.index, moved.marker.at_ms));
     moves.reverse();
     moves.dedup_by_key(|moved| moved.end.branch);
@@ -29,12 +34,14 @@ pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> 
 }
 
 impl SuccessorEnd {
+    /// Returns true if `branches` has the same branch, and the successor reaches further in it.
     pub(crate) fn is_ahead_of(self, branches: &Branches) -> bool {
         branches.get(self.branch).is_some_and(|own| own.newest.index < self.index)
     }
 }
 
 impl Move {
+    /// Reads a move from a listed object. Returns `None` if the object is not the marker of a move.
     fn of(object: &ListedObject) -> Option<Self> {
         let marker = MarkerId::parse(&object.meta.id).filter(|id| id.kind == MarkerKind::Moved)?;
         let end = SuccessorEnd::in_format(&object.meta.format)?;
@@ -47,7 +54,9 @@ impl fmt::Display for Move {
         write!(f, "cluster {:x} left this target by {}, ", self.cluster, date::text(self.marker.at_ms))?;
         match &self.place {
             Some(place) => write!(f, "and its newer backups went to {place}"),
-            None => write!(f, "and the marker {} that names the next one can't be read", self.marker),
+            None => {
+                write!(f, "and its newer backups went to another target (its name in {} can't be read)", self.marker)
+            }
         }
     }
 }

@@ -12,30 +12,35 @@ const NAME_CHARS_MAX: usize = 63;
 
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub(crate) struct MemberNames {
+    /// The names that are recorded, sorted.
     pub(super) shown: Vec<String>,
+    /// The number of all members.
     pub(super) count: u32,
 }
 
 impl MemberNames {
-    /// A member that has not started has an empty name.
+    /// Takes the names of all members. A member that has not started has an empty name, and is only counted.
     pub(crate) fn new(names: &[String]) -> Self {
-        let mut shown = Vec::from_iter(names.iter().filter(|name| !name.is_empty()).map(|name| plain(name)));
+        let mut shown: Vec<String> = names.iter().filter(|name| !name.is_empty()).map(|name| sanitized(name)).collect();
         shown.sort();
         Self { shown, count: u32::try_from(names.len()).unwrap_or(u32::MAX) }
     }
 
+    /// Reads the member names from an object's format. Returns `None` if it has none.
     pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
         let (names, count) = values(&meta.format, 'n').next()?.rsplit_once(',')?;
-        Some(Self { shown: names.split(',').map(plain).collect(), count: count.parse().ok()? })
+        Some(Self { shown: names.split(',').map(sanitized).collect(), count: count.parse().ok()? })
     }
 
-    /// Adds the names that fit, and leaves room for `suffix` behind them.
+    /// Appends to an object's format as many names as fit into a file name. Leaves space for `suffix` behind them.
     pub(crate) fn append_to(&self, meta: &mut ObjectMeta, suffix: &str) {
         let ObjectMeta { id, base, revision, raft_index, cluster, format, .. } = &*meta;
         let base = base.as_deref().unwrap_or_default();
-        let used_bytes = escaped_bytes(&format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}{suffix}@{base}"));
-        for shown in (1..=self.shown.len()).rev() {
-            let part = format!("+n{},{}", self.shown[..shown].join(","), self.count);
+        let file_name = format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}{suffix}@{base}");
+        let used_bytes = escaped_bytes(&file_name);
+
+        for name_count in (1..=self.shown.len()).rev() {
+            let part = format!("+n{},{}", self.shown[..name_count].join(","), self.count);
             if used_bytes + escaped_bytes(&part) <= FILE_NAME_BYTES_MAX {
                 meta.format += &part;
                 return;
@@ -44,13 +49,13 @@ impl MemberNames {
     }
 }
 
-/// Replaces what a file name, the format or a terminal would not take as it is.
-fn plain(name: &str) -> String {
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
-    name.chars().take(NAME_CHARS_MAX).map(|character| if is_plain(character) { character } else { '_' }).collect()
+/// Shortens a member's name, and replaces each character that is unsafe in a file name, a format or a terminal.
+fn sanitized(name: &str) -> String {
+    let is_safe = |character: char| character.is_ascii_alphanumeric() || "-_.".contains(character);
+    name.chars().take(NAME_CHARS_MAX).map(|character| if is_safe(character) { character } else { '_' }).collect()
 }
 
-/// The SDK writes each separator of a format as three bytes.
+/// Returns the length of `text` in a file name. The SDK writes each separator of a format as three bytes.
 fn escaped_bytes(text: &str) -> usize {
     text.len() + 2 * text.matches(['+', ',']).count()
 }

@@ -21,7 +21,7 @@ use std::fmt;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::format::values;
+use crate::format::{first_number, values};
 use crate::target::ObjectMeta;
 
 /// The most members that an origin names, by what else it has. Some targets put the format and the base into a
@@ -30,6 +30,7 @@ const FULL_MEMBERS_MAX: usize = 7;
 const WITH_PARENT_MEMBERS_MAX: usize = 3;
 const INCREMENT_MEMBERS_MAX: usize = 4;
 
+/// The record in a backup of where it comes from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BackupOrigin {
     /// The branch's id: a random number that all members of the cluster converge on.
@@ -65,6 +66,7 @@ pub(crate) enum Beginning {
 }
 
 impl Beginning {
+    /// Returns the letter that stands for this beginning in a format.
     fn prefix(self) -> char {
         match self {
             Self::Restored => 'r',
@@ -74,104 +76,168 @@ impl Beginning {
     }
 }
 
+impl Bootstrap {
+    /// Reads the bootstrap from a format. Returns `None` if the format names none.
+    fn in_format(format: &str) -> Option<Self> {
+        let initial_member = hex_numbers(format, 'f').next()?;
+        for beginning in [Beginning::Restored, Beginning::Bootstrapped, Beginning::Accepted] {
+            if let Some(began_ms) = first_number(format, beginning.prefix()) {
+                return Some(Self { initial_member, beginning, began_ms });
+            }
+        }
+        None
+    }
+}
+
 impl BackupOrigin {
+    /// Reads the origin from an object's format. Returns `None` if it names no branch, as with older builds.
     pub(crate) fn of(meta: &ObjectMeta) -> Option<Self> {
-        let values = |prefix: char| values(&meta.format, prefix);
-        let numbers = |prefix: char| values(prefix).filter_map(|value| u32::from_str_radix(value, 16).ok());
-        let branch = u64::from_str_radix(values('h').next()?, 16).ok()?;
-        let bootstrap =
-            [Beginning::Restored, Beginning::Bootstrapped, Beginning::Accepted].into_iter().find_map(|beginning| {
-                let began_ms = u64::from_str_radix(values(beginning.prefix()).next()?, 16).ok()?;
-                Some(Bootstrap { initial_member: numbers('f').next()?, beginning, began_ms })
-            });
-        let parent = values('p').next().and_then(Parent::parse);
-        Some(Self { branch, tail: numbers('t').next(), members: numbers('m').collect(), bootstrap, parent })
+        let format = &meta.format;
+        Some(Self {
+            branch: first_number(format, 'h')?,
+            tail: hex_numbers(format, 't').next(),
+            members: hex_numbers(format, 'm').collect(),
+            bootstrap: Bootstrap::in_format(format),
+            parent: values(format, 'p').next().and_then(Parent::parse),
+        })
     }
 
-    /// The members that fit into a format. The checksum chooses among more, so that a few backups name them all.
+    /// Returns the members that fit into a format. If there are more, the checksum chooses the first one, so that a few
+    /// backups together name them all.
     fn named_members(&self) -> impl Iterator<Item = &u32> {
-        let count = self.members.len();
-        let max = match (self.parent, self.bootstrap) {
+        let members_max = match (self.parent, self.bootstrap) {
             (Some(_), _) => WITH_PARENT_MEMBERS_MAX,
             (None, Some(_)) => FULL_MEMBERS_MAX,
             (None, None) => INCREMENT_MEMBERS_MAX,
         };
-        let first = if count > max { self.tail.unwrap_or(0) as usize % count } else { 0 };
-        self.members.iter().cycle().skip(first).take(count.min(max))
+
+        let count = self.members.len();
+        let first = if count > members_max { self.tail.unwrap_or(0) as usize % count } else { 0 };
+        self.members.iter().cycle().skip(first).take(count.min(members_max))
     }
 }
 
-/// The short form of a random id or a hash, for the origin of a backup.
+/// Returns the 32-bit hexadecimal numbers in a format that have this prefix. Other values are skipped.
+fn hex_numbers(format: &str, prefix: char) -> impl Iterator<Item = u32> {
+    values(format, prefix).filter_map(|value| u32::from_str_radix(value, 16).ok())
+}
+
+/// Returns the lower 32 bits of a random id or a hash. That is its short form in the origin of a backup.
 #[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
 pub(crate) fn lower_half(number: u64) -> u32 {
     number as u32
 }
 
 impl fmt::Display for BackupOrigin {
+    /// Writes the origin as the parts of a format.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "+h{:x}", self.branch)?;
-        self.tail.iter().try_for_each(|tail| write!(f, "+t{tail:x}"))?;
-        self.named_members().try_for_each(|member| write!(f, "+m{member:x}"))?;
+        if let Some(tail) = self.tail {
+            write!(f, "+t{tail:x}")?;
+        }
+        for member in self.named_members() {
+            write!(f, "+m{member:x}")?;
+        }
         if let Some(parent) = self.parent {
             write!(f, "+p{parent}")?;
         }
-        let Some(Bootstrap { initial_member, beginning, began_ms }) = self.bootstrap else { return Ok(()) };
-        write!(f, "+f{initial_member:x}+{}{began_ms:x}", beginning.prefix())
+        if let Some(Bootstrap { initial_member, beginning, began_ms }) = self.bootstrap {
+            write!(f, "+f{initial_member:x}+{}{began_ms:x}", beginning.prefix())?;
+        }
+        Ok(())
     }
 }
 
-/// A chain of backups, by the indexes of its ends in the listing.
+/// A chain of backups, by the positions of its ends in the listing.
 struct ChainSpan {
     cluster: u64,
     first: usize,
     last: usize,
-    named: Option<u64>,
+    /// The branch that the first of its backups with an origin names.
+    named_branch: Option<u64>,
 }
 
-/// Gives each backup its branch. `metas` has the metadata of each, and both lists are sorted by id.
+/// A branch that some chains belong to.
+struct FoundBranch {
+    id: u64,
+    /// False while no backup names the branch. Its id is then derived from its first backup.
+    is_named: bool,
+}
+
+/// Sets the branch of each backup. `metas` has the metadata of each, and both lists are sorted by id.
 pub(crate) fn assign(backups: &mut [ExistingBackup], metas: &[&ObjectMeta]) {
-    let (mut chains, mut chain_of) = (Vec::<ChainSpan>::new(), Vec::<usize>::with_capacity(metas.len()));
-    for (index, meta) in metas.iter().enumerate() {
-        let base = meta.base.as_ref().and_then(|base| metas[..index].binary_search_by(|meta| meta.id.cmp(base)).ok());
-        let number = base.map_or(chains.len(), |base| chain_of[base]);
-        if number == chains.len() {
-            chains.push(ChainSpan { cluster: meta.cluster, first: index, last: index, named: None });
-        }
+    // Group the backups into chains. A backup without a listed base begins a chain.
+    let mut chains: Vec<ChainSpan> = Vec::new();
+    let mut chain_of_backup: Vec<usize> = Vec::with_capacity(metas.len());
+    for (position, meta) in metas.iter().enumerate() {
+        let earlier = &metas[..position];
+        let base_position = meta.base.as_ref().and_then(|base| earlier.binary_search_by(|meta| meta.id.cmp(base)).ok());
+        let number = if let Some(base_position) = base_position {
+            chain_of_backup[base_position]
+        } else {
+            chains.push(ChainSpan { cluster: meta.cluster, first: position, last: position, named_branch: None });
+            chains.len() - 1
+        };
+        chain_of_backup.push(number);
+
         let chain = &mut chains[number];
-        (chain.last, chain.named) = (index, chain.named.or_else(|| Some(BackupOrigin::of(meta)?.branch)));
-        chain_of.push(number);
+        chain.last = position;
+        if chain.named_branch.is_none() {
+            chain.named_branch = BackupOrigin::of(meta).map(|origin| origin.branch);
+        }
     }
-    let branches = branches(&chains, backups);
-    backups.iter_mut().zip(chain_of).for_each(|(backup, chain)| backup.branch = branches[chain]);
+
+    let branch_of_chain = branches_of(&chains, backups);
+    for (backup, chain) in backups.iter_mut().zip(chain_of_backup) {
+        backup.branch = branch_of_chain[chain];
+    }
 }
 
-fn branches(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
-    // Each branch, and whether a backup names it. Each chain points to one of them.
-    let (mut found, mut of_chain) = (Vec::<(u64, bool)>::new(), Vec::<usize>::new());
-    let mut last_of_cluster = BTreeMap::new();
+/// Returns the branch id of each chain. A chain that names no branch shares that of the chain which it continues, or
+/// that of the chain which continues it.
+fn branches_of(chains: &[ChainSpan], backups: &[ExistingBackup]) -> Vec<u64> {
+    let mut found: Vec<FoundBranch> = Vec::new();
+    // The position in `found` for each chain. A later chain may still give that branch its id.
+    let mut found_of_chain: Vec<usize> = Vec::new();
+    let mut last_chain_of_cluster = BTreeMap::new();
     for (number, chain) in chains.iter().enumerate() {
         let first = &backups[chain.first];
-        let before = last_of_cluster.insert(chain.cluster, number).filter(|before: &usize| {
-            let (start, end) = (&backups[chains[*before].first], &backups[chains[*before].last]);
-            // A chain that has lost its beginning may be the end of an older one.
-            let rises = start.revision <= first.revision && start.index <= first.index;
-            first.base.is_some() || (rises && (start.index < first.index || end.revision <= first.revision))
-        });
-        let index = match (before.map(|before| of_chain[before]), chain.named) {
-            (Some(index), None) => index,
-            (Some(index), Some(named)) if !found[index].1 => {
-                found[index] = (named, true);
-                index
+        let previous = last_chain_of_cluster.insert(chain.cluster, number);
+        let continued = previous.filter(|previous| continues(first, &chains[*previous], backups));
+        let continued_branch = continued.map(|previous| found_of_chain[previous]);
+
+        let position = match (continued_branch, chain.named_branch) {
+            (Some(position), None) => position,
+            (Some(position), Some(id)) if !found[position].is_named => {
+                found[position] = FoundBranch { id, is_named: true };
+                position
             }
             (Some(_) | None, named) => {
-                let derived = chain.cluster ^ u64::from(crc32c::crc32c(first.id.as_bytes()));
-                found.push((named.unwrap_or(derived), named.is_some()));
+                let derived_id = chain.cluster ^ u64::from(crc32c::crc32c(first.id.as_bytes()));
+                found.push(FoundBranch { id: named.unwrap_or(derived_id), is_named: named.is_some() });
                 found.len() - 1
             }
         };
-        of_chain.push(index);
+        found_of_chain.push(position);
     }
-    of_chain.into_iter().map(|index| found[index].0).collect()
+
+    found_of_chain.into_iter().map(|position| found[position].id).collect()
+}
+
+/// Returns true if the chain that begins with the backup `first` seems to come from the same Raft log as the chain
+/// before it: the Raft indexes and the revisions rise from one to the next.
+fn continues(first: &ExistingBackup, previous: &ChainSpan, backups: &[ExistingBackup]) -> bool {
+    // A chain that has lost its beginning may be the end of an older one.
+    if first.base.is_some() {
+        return true;
+    }
+
+    let previous_first = &backups[previous.first];
+    let previous_last = &backups[previous.last];
+    if first.revision < previous_first.revision || first.index < previous_first.index {
+        return false;
+    }
+    first.index > previous_first.index || first.revision >= previous_last.revision
 }
 
 #[cfg(test)]

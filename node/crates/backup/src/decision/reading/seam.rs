@@ -6,30 +6,41 @@
 use crate::block::{Block, checksum};
 use crate::inventory::{Link, Start};
 
+/// The place where a route's full backup ends, and the objects after it take over.
 #[derive(Clone, Copy, Debug)]
 pub struct Seam {
-    /// The full backup's last entry, and the checksum of its last change.
+    /// The Raft index of the full backup's last entry.
     index: u64,
+    /// The checksum of the last change in the full backup.
     expected: u32,
-    /// The checksum of the last change up to there, by the objects that follow.
+    /// The checksum of the last change up to `index`, according to the objects that follow.
     seen: Option<u32>,
 }
 
 impl Seam {
-    /// `None` if there is nothing to compare.
+    /// Returns the seam of a route. Returns `None` if there is nothing to compare.
     pub(super) fn of(route: &[&Link]) -> Option<Self> {
-        let [full, Link { start: Start::After(start), .. }, ..] = route else { return None };
+        let [full, next, ..] = route else { return None };
+        let Start::After(start) = next.start else { return None };
         Some(Self { index: full.backup.index, expected: full.checksum?, seen: start.checksum })
     }
 
-    /// Takes the next block. Returns false if it contradicts the full backup.
+    /// Checks the next block of the replay. Returns false if the block contradicts the full backup.
     pub fn accepts(&mut self, block: &Block) -> bool {
-        if block.after.get() >= self.index {
+        let overlaps_full_backup = block.after.get() < self.index;
+        if !overlaps_full_backup {
             return true;
         }
-        let last = block.entries.iter().rfind(|(index, _)| index.get() <= self.index);
-        self.seen = last.map(checksum).or(self.seen);
-        block.through.get() < self.index || self.seen.is_none_or(|seen| seen == self.expected)
+
+        if let Some(last_shared) = block.entries.iter().rfind(|(index, _)| index.get() <= self.index) {
+            self.seen = Some(checksum(last_shared));
+        }
+
+        // A later block may still have the change that ends the full backup.
+        if block.through.get() < self.index {
+            return true;
+        }
+        self.seen.is_none_or(|seen| seen == self.expected)
     }
 }
 
@@ -42,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_of_a_copy_does_not_continue_the_full_backup_that_it_overlaps() {
+    fn a_segment_of_a_copy_does_not_continue_the_full_backup_that_it_overlaps() {
         let entry = |index, data| (Index::new(index), Bytes::from_static(data));
         let accepts = |entries| {
             let block =

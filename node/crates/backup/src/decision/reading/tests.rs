@@ -76,7 +76,7 @@ fn a_gap_is_named_by_the_restore_points_around_it() {
     objects.push(of(2, &name(50, 500, BackupKind::Full), None));
     let gaps: Vec<String> = inventory(&objects).gaps().iter().map(BackupGap::to_string).collect();
     let between = "revision 250 at 1970-01-01T00:25:00Z and revision 300 at 1970-01-01T00:30:00Z";
-    assert_eq!(gaps, [format!("no moment between {between} can be restored")]);
+    assert_eq!(gaps, [format!("no point in time between {between} can be restored")]);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_restore_point_is_reached_by_the_newest_chain_that_has_it() {
 }
 
 #[test]
-fn pieces_continue_the_newest_backup_and_a_lost_one_is_named() {
+fn segments_continue_the_newest_backup_and_a_lost_one_is_named() {
     let full = of(1, &name(10, 10, BackupKind::Full), None);
     let whole = [full, segment(5, 9), segment(9, 12), segment(12, 15), segment(15, 18)];
     let minute = |minute: u64| RestorePoint::Time(minute * 60_000);
@@ -172,13 +172,13 @@ fn a_restore_never_falls_back_silently() {
         let mut missing = complete.clone();
         missing.remove(lost);
         missing.push(object(&name(41, 400, BackupKind::Marker), Some(id(5))));
-        for (objects, state) in [(corrupt, "damaged"), (missing, "missing")] {
+        for (objects, state) in [(corrupt, "corrupt"), (missing, "missing")] {
             let inventory = inventory(&objects);
             let fault = format!("{} is {state}", id(lost));
             let marked = inventory.items.iter().find(|item| item.backup.id == id(lost));
             // Nothing builds on the last increment of a chain, so its loss goes unnoticed.
             let marked = marked.map(|item| item.fault.as_ref().unwrap().to_string());
-            assert_eq!(marked, (lost != 4 || state == "damaged").then(|| fault.clone()));
+            assert_eq!(marked, (lost != 4 || state == "corrupt").then(|| fault.clone()));
             let newest = chain_shape(&inventory, RestorePoint::Newest);
             match outcome {
                 Err(instead) => {
@@ -205,7 +205,7 @@ fn a_cluster_bootstrapped_again_does_not_hide_its_old_backups() {
     let inventory = inventory(&objects);
     for point in [RestorePoint::Newest, revision(3)] {
         let refused = chain_shape(&inventory, point).unwrap_err();
-        assert!(refused.contains("by --cluster, such as 1 (") && refused.contains(") or 2 ("), "{refused}");
+        assert!(refused.contains("Choose one: --cluster 1 (") && refused.contains("), or --cluster 2 ("), "{refused}");
     }
     assert_eq!(chain_shape(&inventory, revision(400)), Ok((300, 2)));
     assert_eq!(chain_shape(&Inventory::new(&objects, Some(2), &|_| true), revision(3)), Ok((3, 1)));
@@ -218,7 +218,7 @@ fn an_empty_cluster_does_not_hide_the_backups_of_a_restored_one() {
     let inventory = inventory(&objects);
     for point in [RestorePoint::Newest, RestorePoint::Time(3 * 60_000)] {
         let refused = chain_shape(&inventory, point).unwrap_err();
-        assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or 3 ("), "{refused}");
+        assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster 3 ("), "{refused}");
     }
     assert_eq!(chain_shape(&inventory, RestorePoint::Time(2 * 60_000)), Ok((40, 1)));
     assert_eq!(chain_shape(&Inventory::new(&objects, Some(3), &|_| true), RestorePoint::Newest), Ok((1, 1)));
@@ -248,7 +248,7 @@ fn a_newest_backup_from_the_future_is_named_if_another_branch_may_be_meant() {
 }
 
 #[test]
-fn a_piece_from_the_future_hides_no_write() {
+fn a_segment_from_the_future_hides_no_write() {
     let mut ahead = segment(12, 15);
     ahead.meta.id = ahead.meta.id.replace("19700101", "19700301");
     let objects = [of(1, &name(10, 10, BackupKind::Full), None), segment(9, 12), ahead, segment(15, 18)];
@@ -274,7 +274,7 @@ fn a_corrupt_full_backup_is_passed_over_by_the_chain_before_it() {
 }
 
 #[test]
-fn pieces_stand_in_for_a_corrupt_increment() {
+fn segments_stand_in_for_a_corrupt_increment() {
     let ids = [name(10, 10, BackupKind::Full), name(16, 15, BackupKind::Increment)];
     let objects =
         [of(1, &ids[0], None), of(1, &ids[1], Some(&ids[0])), segment(9, 12), segment(12, 15), segment(15, 18)];
@@ -292,11 +292,11 @@ fn a_rehearsal_is_not_taken_for_the_successor_of_a_cluster_whose_tail_goes_on() 
     assert_eq!(route_without(&objects, &[]).unwrap().chain[0].branch, 2);
     objects.push(segment(100, 103));
     let refused = route_without(&objects, &[]).unwrap_err().text;
-    assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or a ("), "{refused}");
+    assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster a ("), "{refused}");
 }
 
 #[test]
-fn clusters_that_share_a_target_are_told_apart() {
+fn clusters_that_share_a_target_are_distinguished() {
     let of = |cluster: u64, minute, revision| {
         let mut object = object(&name(minute, revision, BackupKind::Full), None);
         object.meta.cluster = cluster;
@@ -313,13 +313,13 @@ fn clusters_that_share_a_target_are_told_apart() {
     // The second had a revision 5 too, though no backup of it.
     for shared in [9, 5] {
         let refused = chain_shape(&objects, None, revision(shared)).unwrap_err();
-        assert!(refused.contains("by --cluster, such as a (") && refused.contains(") or b ("), "{refused}");
+        assert!(refused.contains("Choose one: --cluster a (") && refused.contains("), or --cluster b ("), "{refused}");
         assert_eq!(chain_shape(&objects, Some(0xa), revision(shared)), Ok(shared));
     }
     objects.push(of(0xa, 6, 10));
     for point in [RestorePoint::Newest, time] {
         let refused = chain_shape(&objects, None, point).unwrap_err();
-        assert!(refused.contains("by --cluster, such as b (") && refused.contains(") or a ("), "{refused}");
+        assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster a ("), "{refused}");
     }
     assert_eq!(
         (

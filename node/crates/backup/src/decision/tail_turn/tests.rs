@@ -79,7 +79,7 @@ impl Member {
     }
 }
 
-/// The greatest age of a write that a restore would lack, and the number of pieces.
+/// The greatest age of a write that a restore would lack, and the number of tail segments.
 fn simulate(seed: u64, interval_ms: u64, fault: Fault) -> (u64, u64) {
     let random = &mut StdRng::seed_from_u64(seed);
     let mut members = [1, 2, 3].map(|id| {
@@ -130,7 +130,7 @@ fn one_member_uploads_and_another_takes_over_within_seconds() {
             let (age_ms, segments) = simulate(seed, interval_ms, fault);
             let age_ms_max = if fault == Fault::None { interval_ms + 1_000 } else { 10_000 };
             assert!(age_ms <= age_ms_max, "seed {seed}, {fault:?}: a write waited for {age_ms} ms");
-            assert!(segments <= TICKS * TICK_MS / interval_ms + 8, "seed {seed}, {fault:?}: {segments} pieces");
+            assert!(segments <= TICKS * TICK_MS / interval_ms + 8, "seed {seed}, {fault:?}: {segments} tail segments");
         }
     }
 }

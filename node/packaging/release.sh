@@ -88,6 +88,9 @@ check_binary() { # check_binary FILE MACHINE
   [ "$needed" = "$GLIBC" ] || fail "$1 needs glibc $needed, and a release must run on $GLIBC"
   [[ $(readelf --sections --wide "$1") != *__llvm_prf* ]] || fail "$1 is the instrumented binary of train.sh"
   llvm-strip -o "$work/stripped" "$1"
+  if grep -qF KUORUM_TEST_ "$work/stripped"; then
+    fail "$1 obeys test variables, since it was built with the feature testing: build it with $0 --build"
+  fi
   if grep -qF -e "$cargo_home/registry/" -e "$target/${TRIPLES[amd64]}" -e "$target/${TRIPLES[arm64]}" "$work/stripped"; then
     fail "$1 has paths of this machine: build it with $0 --build"
   fi

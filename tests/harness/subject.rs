@@ -19,8 +19,8 @@ pub const SMALL_LIMITS: &str = "--test-small-limits";
 pub(crate) const NORMAL_PRIORITY: &str = "--test-normal-priority";
 /// Does the same if it is `1`, for members whose command line the harness does not write.
 pub const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
-/// The variable that names the directory in which members and commands share compiled plugins. etcd and older releases
-/// ignore it.
+/// The variable that names the directory in which members and commands share compiled plugins. etcd and a release
+/// binary ignore it.
 pub(crate) const CODE_CACHE_VARIABLE: &str = "KUORUM_TEST_CODE_CACHE";
 
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ impl Subject {
             Some(path) => PathBuf::from(path),
             None => profile_dir().join("kuorum"),
         };
-        require(&binary, "cargo build");
+        require(&binary, "cargo test --workspace --no-run");
         // etcd and older releases refuse the flag.
         static HAS_FLAG: OnceLock<bool> = OnceLock::new();
         let has_flag = *HAS_FLAG.get_or_init(|| {
@@ -98,6 +98,18 @@ impl Subject {
             compilation: Compilation::Own,
             priority: Priority::Low,
         }
+    }
+
+    /// Fails a test that needs a test variable, if the binary would ignore that variable.
+    #[track_caller]
+    pub fn require_test_variable(&self, name: &str) {
+        let search = Command::new("grep").args(["-qF", name]).arg(&self.binary).status();
+        assert!(
+            search.expect("grep(1) runs").success(),
+            "this test needs {name}, but {} was built without the feature `testing` and ignores that variable: unset \
+             {BINARY_VARIABLE}, and run `make test` or `cargo test --workspace`",
+            self.binary.display()
+        );
     }
 
     /// For tests that need the compiler process, or the time that it takes.

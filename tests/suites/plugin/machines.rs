@@ -35,14 +35,16 @@ int posix_spawnp(pid_t *pid, const char *program, const posix_spawn_file_actions
     return ((Spawn *)dlsym(RTLD_NEXT, "posix_spawnp"))(pid, program, actions, options, arguments, all);
 }"#;
 
+const MACHINE_VARIABLE: &str = "KUORUM_TEST_MACHINE";
 const SMALL_MIB: u64 = 512;
 const LARGE_MIB: u64 = 65_536;
 
 /// Starts a member that has no compiled plugins.
 async fn start_on(cores: u32, memory_mib: u64) -> Member {
     let mut member = Member::new(&Subject::shipped().with_own_compilation(), &[]);
+    member.subject.require_test_variable(MACHINE_VARIABLE);
     let library = compile_library(member.home(), &format!("#define CORES {cores}\n{SHOW_CORES}"));
-    let memory = format!("KUORUM_TEST_MACHINE=memory-bytes={}", memory_mib << 20);
+    let memory = format!("{MACHINE_VARIABLE}=memory-bytes={}", memory_mib << 20);
     member.wrapper = vec!["env".into(), format!("LD_PRELOAD={}", library.display()).into(), memory.into()];
     member.flags.push(format!("--plugin-dirs=archive={}", member.home().join("archive").display()));
     std::fs::create_dir(member.home().join("archive")).unwrap();

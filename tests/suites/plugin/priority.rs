@@ -75,6 +75,8 @@ async fn background_work_has_a_low_priority() {
 
 #[tokio::test]
 async fn the_flag_or_its_variable_keeps_background_work_at_normal_priority() {
+    // The flag reaches the compiler process by the variable.
+    Subject::kuorum().require_test_variable(NORMAL_PRIORITY_VARIABLE);
     let by_flag = Member::new(&Subject::kuorum().with_own_compilation(), &[]);
     let mut by_variable = Member::new(&Subject::shipped(), &[]);
     by_variable.wrapper = vec!["env".into(), format!("{NORMAL_PRIORITY_VARIABLE}=1").into()];

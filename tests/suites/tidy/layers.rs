@@ -84,9 +84,13 @@ fn lower_crates_build_and_test_without_heavy_libraries() {
 
 #[test]
 fn a_release_has_no_failpoints_or_test_doubles() {
-    let has_testing = |edges| tree(&["--package=kuorum", edges])["kuorum-base"].contains("testing");
-    assert!(!has_testing("--edges=normal,build"));
-    assert!(has_testing("--edges=normal,build,dev"));
+    let release = tree(&["--package=kuorum", "--edges=normal,build"]);
+    let tests = tree(&["--package=kuorum", "--edges=normal,build,dev"]);
+    // These two also have the test variables.
+    for package in ["kuorum-base", "kuorum-plugin-host"] {
+        assert!(!release[package].contains("testing"), "{package}");
+        assert!(tests[package].contains("testing"), "{package}");
+    }
 }
 
 /// CI compiles the dependencies only with the features of the whole workspace.

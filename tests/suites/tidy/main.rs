@@ -313,6 +313,29 @@ fn conditional_values_of(source: &Source) -> Vec<String> {
     problems
 }
 
+/// Finds test variables that a release would obey. The node may name one only in the first line of a function that
+/// is compiled for tests alone.
+fn test_variables_of(source: &Source) -> Vec<String> {
+    const ONLY_FOR_TESTS: &str = r#"#[cfg(any(test, feature = "testing"))]"#;
+    if !source.path.starts_with("node/") {
+        return Vec::new();
+    }
+
+    let mut problems = Vec::new();
+    for (number, code) in source.statements() {
+        // The attribute is two lines above, before the signature.
+        let is_only_for_tests = number > 2 && source.code[number - 3].trim() == ONLY_FOR_TESTS;
+        if code.contains("KUORUM_TEST_") && !is_only_for_tests {
+            problems.push(format!(
+                "{}:{number}: a release would obey this test variable; return its name from a function with \
+                 {ONLY_FOR_TESTS}",
+                source.path
+            ));
+        }
+    }
+    problems
+}
+
 /// Splits the text after an opening parenthesis at the matching closing one.
 fn split_at_closing(text: &str) -> (&str, &str) {
     let mut depth = 1;
@@ -375,7 +398,7 @@ fn leftovers_of(source: &Source) -> Vec<String> {
 }
 
 fn problems_of(source: &Source) -> Vec<String> {
-    [edges_of, impurities_of, conditional_values_of, path_attributes_of, length_of, leftovers_of]
+    [edges_of, impurities_of, conditional_values_of, test_variables_of, path_attributes_of, length_of, leftovers_of]
         .iter()
         .flat_map(|rule| rule(source))
         .collect()
@@ -451,6 +474,7 @@ fn bad_text_is_seen_by_the_rules() {
         ("node/src/main.rs", "if cfg!(any(\n    not(unix),\n    feature = \"testing\"\n)) {}"),
         ("node/src/main.rs", "#[cfg(not(feature = \"testing\"))]\n/// A limit.\npub(super) const A: u8 = 2;"),
         ("node/src/main.rs", "#[cfg(test)]\nstatic A: u8 = 1;"),
+        ("node/src/main.rs", "fn f() {\n    std::env::var(\"KUORUM_TEST_A\")"),
         ("node/src/main.rs", "    todo!()"),
         ("node/src/main.rs", "    let x = unimplemented!();"),
         ("node/src/main.rs", "    dbg!(x);"),
@@ -482,6 +506,7 @@ fn good_text_is_left_alone() {
         ("node/src/main.rs", "if cfg!(unix) { test() }"),
         ("node/src/main.rs", "#[cfg(feature = \"testing\")]\npub const fn hook() {}"),
         ("node/src/main.rs", "#[cfg(feature = \"jemalloc\")]\n#[global_allocator]\nstatic A: B = B;"),
+        ("node/src/main.rs", "#[cfg(any(test, feature = \"testing\"))]\nfn f() {\n    \"KUORUM_TEST_A\""),
         ("tests/harness/lib.rs", "// TODO(#12): later"),
     ];
     for (path, text) in good {

@@ -4,7 +4,7 @@
 //! count the cores itself is given a number. [`files::FileLimits`](crate::files::FileLimits) divides the descriptors.
 //!
 //! Tests replace the answers with `KUORUM_TEST_MACHINE=cores=64,memory-bytes=536870912,cpu-quota=0.5`. Any part may be
-//! left out.
+//! left out. Only a build with the feature `testing` reads that variable.
 
 mod cgroup;
 
@@ -22,7 +22,6 @@ const MEMORY_BYTES_PER_CORE: u64 = 128 << 20;
 /// The open-file limit that one core's I/O worker needs. It has four descriptors, which come from the process's
 /// reserve.
 const FILES_PER_CORE: u64 = 64;
-const INJECTION_VARIABLE: &str = "KUORUM_TEST_MACHINE";
 
 /// Measured once, since thread pools keep their size. Memory is measured at each call.
 static CORES: LazyLock<usize> = LazyLock::new(|| injected("cores").unwrap_or_else(measure_cores).max(1));
@@ -97,7 +96,20 @@ pub fn prefer_oom_kill() {
 
 /// The variable, if any, that passes a test's answers on to a child process.
 pub(crate) fn child_environment() -> Option<(&'static str, String)> {
-    Some((INJECTION_VARIABLE, std::env::var(INJECTION_VARIABLE).ok()?))
+    let name = injection_variable()?;
+    Some((name, std::env::var(name).ok()?))
+}
+
+/// Names the variable with which tests replace the measured values.
+#[cfg(any(test, feature = "testing"))]
+fn injection_variable() -> Option<&'static str> {
+    Some("KUORUM_TEST_MACHINE")
+}
+
+/// A release obeys no test variable.
+#[cfg(not(any(test, feature = "testing")))]
+fn injection_variable() -> Option<&'static str> {
+    None
 }
 
 #[expect(clippy::disallowed_methods, reason = "the one place that counts the cores")]
@@ -106,7 +118,7 @@ fn measure_cores() -> usize {
 }
 
 fn injected<T: std::str::FromStr>(name: &str) -> Option<T> {
-    let answers = std::env::var(INJECTION_VARIABLE).ok()?;
+    let answers = std::env::var(injection_variable()?).ok()?;
     answers.split(',').find_map(|answer| answer.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
 }
 

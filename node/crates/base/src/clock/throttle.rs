@@ -25,8 +25,6 @@ const YIELDING_SLICE: Duration = Duration::from_micros(200);
 const YIELD_PER_SLICE: u32 = 8;
 /// The longest slice before a yield. The OS scheduler preempts the thread sooner.
 const YIELDING_SLICE_MAX: Duration = Duration::from_millis(10);
-/// At `1`, a process begins with [`keep_normal_priority`]. For child processes and unit tests, which have no flag.
-const NORMAL_PRIORITY_VARIABLE: &str = "KUORUM_TEST_NORMAL_PRIORITY";
 
 /// The action of a thread when its time slice ends.
 #[derive(Clone, Copy)]
@@ -35,11 +33,26 @@ enum Pause {
     Yield { after: Duration },
 }
 
-static KEEPS_NORMAL_PRIORITY: LazyLock<AtomicBool> =
-    LazyLock::new(|| AtomicBool::new(std::env::var_os(NORMAL_PRIORITY_VARIABLE).is_some_and(|value| value == "1")));
+static KEEPS_NORMAL_PRIORITY: LazyLock<AtomicBool> = LazyLock::new(|| {
+    let value = normal_priority_variable().and_then(std::env::var_os);
+    AtomicBool::new(value.is_some_and(|value| value == "1"))
+});
 
 thread_local! {
     static CURRENT_SLICE: Cell<Option<(Pause, Stopwatch)>> = const { Cell::new(None) };
+}
+
+/// Names the variable that, at `1`, makes a process begin with [`keep_normal_priority`]. It is for child processes and
+/// unit tests, which have no flag.
+#[cfg(any(test, feature = "testing"))]
+fn normal_priority_variable() -> Option<&'static str> {
+    Some("KUORUM_TEST_NORMAL_PRIORITY")
+}
+
+/// A release obeys no test variable.
+#[cfg(not(any(test, feature = "testing")))]
+fn normal_priority_variable() -> Option<&'static str> {
+    None
 }
 
 /// Makes all later background work of this process run at normal priority, without yields. Only for tests.
@@ -51,9 +64,11 @@ pub fn keeps_normal_priority() -> bool {
     KEEPS_NORMAL_PRIORITY.load(Ordering::Relaxed)
 }
 
-/// The variable, if any, that passes [`keep_normal_priority`] on to a child process.
+/// Returns the variable that passes [`keep_normal_priority`] on to a child process. It is `None` at the shipped
+/// priorities, and in a release.
 pub fn child_environment() -> Option<(&'static str, &'static str)> {
-    keeps_normal_priority().then_some((NORMAL_PRIORITY_VARIABLE, "1"))
+    let name = normal_priority_variable()?;
+    keeps_normal_priority().then_some((name, "1"))
 }
 
 /// Lowers the calling thread's priority; on Linux the nice value is per thread. A failure is ignored, since it only

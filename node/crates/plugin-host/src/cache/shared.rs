@@ -1,8 +1,8 @@
 //! Compiled code that the processes of Kuorum's own tests share, so that a test run compiles each plugin once.
 //!
-//! It is used only if [`VARIABLE`] names its directory. It stands in for the compiler, behind the usual cache. So a
-//! member logs and stores the same as without it. The key includes the binary's size and mtime, since another build may
-//! compile differently. A failure only costs a compilation, and is not logged.
+//! It is used only if [`directory_variable`] names its directory, so never in a release. It stands in for the compiler,
+//! behind the usual cache. So a member logs and stores the same as without it. The key includes the binary's size and
+//! mtime, since another build may compile differently. A failure only costs a compilation, and is not logged.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -14,17 +14,28 @@ use sha2::{Digest as _, Sha256};
 
 use super::{CacheLookup, CodeCache};
 
-const VARIABLE: &str = "KUORUM_TEST_CODE_CACHE";
 /// Enough for all tests with two binaries. The entries of older binaries are evicted first.
 const ENTRIES_MAX: usize = 512;
 const LOCK_POLL: Duration = Duration::from_millis(20);
+
+/// Names the variable with the shared directory. A member runs the native code that it finds there.
+#[cfg(any(test, feature = "testing"))]
+fn directory_variable() -> Option<&'static str> {
+    Some("KUORUM_TEST_CODE_CACHE")
+}
+
+/// A release obeys no test variable.
+#[cfg(not(any(test, feature = "testing")))]
+fn directory_variable() -> Option<&'static str> {
+    None
+}
 
 pub(crate) struct SharedCode(CodeCache);
 
 impl SharedCode {
     /// `None` outside of tests.
     pub(crate) fn from_environment(engine_fingerprint: [u8; 32]) -> Option<Self> {
-        let dir = std::env::var_os(VARIABLE).filter(|dir| !dir.is_empty())?;
+        let dir = std::env::var_os(directory_variable()?).filter(|dir| !dir.is_empty())?;
         Self::open(dir.into(), engine_fingerprint).ok()
     }
 

@@ -4,6 +4,9 @@
 For each plugins/NAME, this directory has the component as NAME.wasm.gz. NAME.json records the digest of its sources, the
 compiler, and the component's digest. The digest of the sources is the same on every machine. The component's bytes are the
 same only with the same compiler.
+
+--check rebuilds each component with its recorded compiler, and compares the bytes. It takes that compiler from rustup if the
+default one differs, and fails if it is not installed.
 """
 
 import argparse
@@ -38,6 +41,8 @@ TARGET = "wasm32-unknown-unknown"
 UNUSED_TABLES = {"dev-dependencies", "lints", "example", "test", "bench"}
 
 Table = dict[str, Any]
+# The environment variables that choose a Rust toolchain. The default toolchain needs none.
+Toolchain = dict[str, str]
 
 
 def read_toml(path: Path) -> Table:
@@ -103,16 +108,47 @@ def sources_digest(plugin: Path) -> str:
     return sha256(json.dumps(sources, sort_keys=True).encode())
 
 
-def compiler(plugin: Path) -> str:
+def compiler(plugin: Path, toolchain: Toolchain) -> str:
     """The version and host of the compiler that `kuorum plugin build` uses. Empty if it falls back to Debian's."""
     def ask(*arguments: str) -> str:
-        rustc = os.environ.get("RUSTC", "rustc")
+        rustc = (os.environ | toolchain).get("RUSTC", "rustc")
         return subprocess.run([rustc, *arguments], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
 
     if not any(Path(ask("--print", "target-libdir", "--target", TARGET)).glob("libstd-*")):
         return ""
-    clang = f", clang {subprocess.getoutput('clang -dumpversion')}" if plugin == ENGINE else ""
+    clang = ""
+    if plugin == ENGINE:
+        clang = f", clang {subprocess.getoutput('clang -dumpversion')}" if shutil.which("clang") else ", without clang"
     return f"{ask('--version')} on {ask('--print', 'host-tuple')}{clang}"
+
+
+def rust_version(recorded_compiler: str) -> str:
+    return recorded_compiler.split()[1]
+
+
+def find_toolchain(plugin: Path, recorded_compiler: str) -> Toolchain | None:
+    """The toolchain that has the recorded compiler: the default one, or one that rustup has installed. None if neither has."""
+    if compiler(plugin, {}) == recorded_compiler:
+        return {}
+    if not shutil.which("rustup"):
+        return None
+
+    version = rust_version(recorded_compiler)
+    toolchain = {"RUSTUP_TOOLCHAIN": version, "RUSTUP_AUTO_INSTALL": "0"}
+    for program in ["rustc", "cargo"]:
+        found = subprocess.run(["rustup", "which", program], env=os.environ | toolchain, capture_output=True, text=True, check=False)
+        if found.returncode != 0:
+            return None
+        toolchain[program.upper()] = found.stdout.strip()
+    return toolchain if compiler(plugin, toolchain) == recorded_compiler else None
+
+
+def missing_compiler(plugin: Path, recorded_compiler: str) -> str:
+    """The message that says which compiler to install."""
+    here = compiler(plugin, {}) or f"no Rust with the target {TARGET}"
+    rust = f"`rustup toolchain install {rust_version(recorded_compiler)} --profile minimal --target {TARGET}`"
+    clang = ", and install that version of clang" if plugin == ENGINE else ""
+    return f"not compared: it was built by {recorded_compiler}, but this machine has {here}. On that platform, run {rust}{clang}"
 
 
 def copy_with_sdk(plugin: Path, copy: Path) -> Path:
@@ -130,16 +166,17 @@ def copy_with_sdk(plugin: Path, copy: Path) -> Path:
     return copy
 
 
-def build(kuorum: Path, plugin: Path) -> bytes:
+def build(kuorum: Path, plugin: Path, toolchain: Toolchain) -> bytes:
     # A developer's own profile would change the bytes.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("CARGO_PROFILE_")}
     environment.pop("CARGO_INCREMENTAL", None)
     environment["CARGO_TARGET_DIR"] = str(Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve())
-    cargo = os.environ.get("CARGO", "cargo")
+    environment |= toolchain
+    cargo = environment.get("CARGO", "cargo")
     if plugin == ENGINE and not shutil.which("clang"):
         sys.exit("the script engine has C code: install clang and llvm")
     # Fails if the lock file is out of date, since the digest would then name other versions than the build uses.
-    subprocess.run([cargo, "fetch", "--quiet", "--locked", "--target", TARGET], cwd=plugin, check=True)
+    subprocess.run([cargo, "fetch", "--quiet", "--locked", "--target", TARGET], cwd=plugin, env=environment, check=True)
     with tempfile.TemporaryDirectory() as scratch:
         project, out = plugin, Path(scratch) / "component.wasm"
         if has_own_workspace(plugin):
@@ -163,8 +200,10 @@ def record_of(plugin: Path) -> dict[str, str]:
 
 
 def update(kuorum: Path, plugin: Path) -> None:
-    component = build(kuorum, plugin)
-    record = {"sources": sources_digest(plugin), "compiler": compiler(plugin), "sha256": sha256(component)}
+    if not compiler(plugin, {}):
+        sys.exit(f"nobody could compare a component from Debian's compiler: run `rustup target add {TARGET}`")
+    component = build(kuorum, plugin, {})
+    record = {"sources": sources_digest(plugin), "compiler": compiler(plugin, {}), "sha256": sha256(component)}
     # Another zlib would compress the same bytes differently, and git would store them again.
     if record_of(plugin).get("sha256") != record["sha256"]:
         carried(plugin, "wasm.gz").write_bytes(gzip.compress(component, mtime=0))
@@ -178,10 +217,16 @@ def problem_of(kuorum: Path, plugin: Path, rebuilds: bool) -> str | None:
         return "the binary does not carry it, or not the recorded component: run `make builtins`"
     if record["sources"] != sources_digest(plugin):
         return "its source, the SDK or a dependency has changed since it was built: run `make builtins`"
-    if not rebuilds or not record["compiler"] or record["compiler"] != compiler(plugin):
-        print(f"{plugin.name}: the sources are the recorded ones; not rebuilt (its compiler: {record['compiler']})")
+    if not record["compiler"]:
+        return f"its compiler is not recorded: run `make builtins BUILTINS={plugin.name}`"
+    if not rebuilds:
+        print(f"{plugin.name}: NOT COMPARED, because of --quick; its sources are the recorded ones. To compare it: make builtins-test")
         return None
-    if sha256(build(kuorum, plugin)) != record["sha256"]:
+
+    toolchain = find_toolchain(plugin, record["compiler"])
+    if toolchain is None:
+        return missing_compiler(plugin, record["compiler"])
+    if sha256(build(kuorum, plugin, toolchain)) != record["sha256"]:
         return f"its source builds to other bytes than the binary carries: run `make builtins BUILTINS={plugin.name}`"
     print(f"{plugin.name}: rebuilt, with the same bytes")
     return None
@@ -192,7 +237,7 @@ def main() -> int:
     parser.add_argument("kuorum", type=lambda path: Path(path).resolve(), help="the binary that builds plugins")
     parser.add_argument("names", nargs="*", help="build these plugins, even if their sources are unchanged")
     parser.add_argument("--check", action="store_true", help="change nothing, and fail if a component is not its source's")
-    parser.add_argument("--quick", action="store_true", help="with --check: do not rebuild plugins with their own workspace")
+    parser.add_argument("--quick", action="store_true", help="with --check: check only the sources of admission-rules and the script engine")
     arguments = parser.parse_intermixed_args()
     plugins = {manifest.parent.name: manifest.parent for manifest in sorted(ROOT.glob("plugins/*/plugin.toml"))}
     plugins[ENGINE.name] = ENGINE

@@ -12,7 +12,8 @@ builtins: wasm-present ## rebuild the built-in plugins whose sources have change
 	$(if $(BUILTINS_BIN),,$(BUILD_DEBUG))
 	$(BUILTINS_COMMAND)
 
-# Rebuilds them all and compares the bytes. `make test-all` leaves out those with a workspace of their own, which take minutes.
+# Rebuilds them all and compares the bytes, as `make release` does. `make test-all` leaves out admission-rules and the script engine,
+# which take minutes.
 builtins-test: wasm-present ## rebuild all built-in plugins, and compare the bytes
 	$(if $(BUILTINS_BIN),,$(BUILD_DEBUG))
 	$(BUILTINS_COMMAND) --check

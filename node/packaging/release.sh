@@ -96,6 +96,16 @@ check_binary() { # check_binary FILE MACHINE
   fi
 }
 
+# Rebuilds every built-in component with its recorded compiler, and compares the bytes.
+check_components() { # check_components BINARY
+  local commit
+  commit=$("$(realpath "$1")" --version | sed -n 's/^Git SHA: //p')
+  git -C "$root" diff --quiet "$commit" -- 'node/*.wasm.gz' ||
+    fail "$1 has other built-in components than this tree: check out its commit $commit"
+  CARGO_TARGET_DIR=$target/guide "$root/node/builtin/build.py" "$1" --check ||
+    fail "not all built-in components were rebuilt with the same bytes: follow the advice above"
+}
+
 # The image's glibc for arm64. Debian's libc6-arm64-cross gets no security updates. Separate lists need no root.
 fetch_arm64_glibc() (
   local apt=(apt-get -qq -o "Dir::State::Lists=$tools/apt" -o "Dir::Cache=$tools/apt" -o APT::Architecture=arm64 -o APT::Architectures=arm64)
@@ -141,7 +151,7 @@ if [ "$*" = --advisories ]; then
 fi
 [[ $# = 1 && $1 != -* ]] || fail "usage: $0 DIRECTORY, $0 --build amd64|arm64, or $0 --advisories"
 [ "$(dpkg --print-architecture)" = amd64 ] || fail "a release is made on Debian on amd64"
-for tool in llvm-strip:llvm qemu-aarch64:qemu-user ${MINISIGN_KEY:+minisign:minisign}; do
+for tool in clang:clang llvm-strip:llvm qemu-aarch64:qemu-user ${MINISIGN_KEY:+minisign:minisign}; do
   command -v "${tool%:*}" >/dev/null || fail "${tool%:*} is missing: install ${tool#*:}"
 done
 [[ -z ${MINISIGN_KEY:-} || -r $MINISIGN_KEY ]] || fail "the key $MINISIGN_KEY is not readable"
@@ -155,6 +165,7 @@ trap 'rm -rf "$work"' EXIT
 
 amd64=${AMD64_BIN:-$(build amd64)}
 check_binary "$amd64" X86-64
+check_components "$amd64"
 arm64=${ARM64_BIN:-$(build arm64)}
 check_binary "$arm64" AArch64
 fetch_arm64_glibc

@@ -39,6 +39,7 @@ WITH_CLIPPY := RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/tools/rustc-wrapper
 cargo.dev = $(CARGO) $1 --workspace --no-default-features
 # jemalloc's own flags are -O3 -g3, with which it takes three minutes.
 cargo.fast = EXTRA_CFLAGS='-O1 -g0' $(WITH_CLIPPY) $(CARGO) $1 --workspace --profile fast $(ALL_FEATURES)
+# Selecting any test turns on the feature `testing`, so the binary is the one that `make test` builds and drives.
 BUILD_DEBUG = $(call cargo.dev,build) --bin kuorum --test tidy
 
 # Only the SDK has examples in its docs. With --workspace, --doc would visit every crate.
@@ -77,7 +78,7 @@ check: ## format, source rules, and the lints and unit tests of one crate: CRATE
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy $(CHECKED) --lib --tests -- -D warnings
-	KUORUM_TEST_NORMAL_PRIORITY=1 $(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
+	$(CARGO) test $(CHECKED) --lib -- --test-threads=$(JOBS)
 
 test: ## the tests that need only Rust and a C compiler
 	$(call cargo.$(TEST_PROFILE),build) --bins --tests

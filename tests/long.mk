@@ -158,7 +158,7 @@ bench-client: ## build the load generator
 MICROBENCH ?=
 
 microbench: ## the inner loops
-	$(CARGO) bench -p kuorum --features bench $(MICROBENCH)
+	KUORUM_TEST_NORMAL_PRIORITY=0 $(CARGO) bench -p kuorum --features bench $(MICROBENCH)
 
 ##@ Other programs
 

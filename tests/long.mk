@@ -115,11 +115,20 @@ azure-test: build ## back up to Azurite, and restore: AZURE_MB=100
 ##@ Benchmarks
 
 # Compares Kuorum with a real etcd under the same load: hours for all rows. The table goes to $(TARGET)/bench.
-# One row: make bench BENCH='--row "put, 100"'
+# One row: make bench BENCH='--row "put, 100"'. Without BENCH, it first runs latency-test on the same binary.
 BENCH ?=
 
 bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 100"'
+	$(if $(BENCH),,$(MAKE) latency-test KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum)
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
+
+# The scenarios in which a greedy client, a slow plugin or a killed leader must not delay others. `make test` and `make test-all` run
+# them without their bounds, which need an idle machine. To allow twice each bound: make latency-test LATENCY_PERCENT=200
+LATENCY_PERCENT ?= 100
+
+latency-test: JOBS = 1
+latency-test: ## check the latency of bystanders, on an idle machine
+	$(call run_tests,$(SUITE_PROFILE),latency,KUORUM_BIN=$(KUORUM_BIN) KUORUM_LATENCY_PERCENT=$(LATENCY_PERCENT))
 
 # Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: 45 minutes on
 # an idle machine. It builds the amd64 binary of `make release`, unless FIGURES_BIN names one. The pages must say which it was.
@@ -214,5 +223,5 @@ client-libraries: suite-binary oracle ## the test suites of client libraries
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
 
 .PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
-.PHONY: azure-test bench bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
+.PHONY: azure-test bench latency-test bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
 .PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd

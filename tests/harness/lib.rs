@@ -22,8 +22,8 @@
 //! - [`http2`] is a client that speaks HTTP/2 by hand, and [`process`] measures the cost of a server process.
 //! - [`http_mock`] stands in for the servers that Kuorum calls.
 //! - [`guide`] is a shell that follows a page of the documentation.
-//! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`pace`]
-//!   distinguishes a member that blocks clients from a machine that stalls.
+//! - [`random`] and [`clock`] have the seed and the clock. Nothing else draws numbers or reads the time. [`latency`]
+//!   has the bounds that only an idle machine checks.
 
 pub mod azurite;
 pub mod certificates;
@@ -41,6 +41,7 @@ pub mod http2;
 pub mod http_mock;
 pub mod instance_metadata;
 pub mod kv;
+pub mod latency;
 pub mod linearizability;
 pub mod lockstep;
 pub mod login;
@@ -48,7 +49,6 @@ pub mod member;
 pub mod name_server;
 pub mod names;
 pub mod network;
-pub mod pace;
 pub mod plugin_command;
 pub mod plugin_file;
 pub mod ports;

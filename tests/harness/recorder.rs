@@ -127,6 +127,25 @@ impl Recorder {
         operations.iter().filter(|operation| operation.answer().is_some()).count()
     }
 
+    /// Returns true if a get has seen a lower revision than a request that had ended before the get began.
+    pub fn has_stale_read(&self) -> bool {
+        let operations = self.shared.operations.lock().expect("nobody panics with the lock");
+        // The operations are in the order of their ends. This has each end, with the highest revision until then.
+        let mut highest_revisions: Vec<(u64, i64)> = Vec::new();
+        let mut highest = 0;
+        for operation in operations.iter() {
+            let Some(answer) = operation.answer() else { continue };
+            let ended_before = highest_revisions.partition_point(|(ended_us, _)| *ended_us < operation.begun_us);
+            let known = highest_revisions[..ended_before].last().map_or(0, |(_, revision)| *revision);
+            if matches!(operation.request, Request::Get { .. }) && answer.revision < known {
+                return true;
+            }
+            highest = highest.max(answer.revision);
+            highest_revisions.push((operation.ended_us, highest));
+        }
+        false
+    }
+
     /// Ends the clients.
     pub async fn stop(&mut self) {
         self.shared.stopping.store(true, Ordering::Relaxed);

@@ -114,31 +114,26 @@ async fn a_member_that_starts_on_a_full_disk_refuses_writes_from_the_first_momen
 #[tokio::test]
 #[ignore = "needs the right to mount"]
 async fn a_compaction_on_a_full_disk_waits_for_space() {
-    // A flush that runs while the disk fills may free enough space for the compaction.
-    for _ in 0..10 {
-        let mut member = Member::new(&Subject::kuorum(), &[]);
-        let mut noise = Noise::new(1);
-        let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
-        let mut client = member.start_ready().await;
-        for _ in 0..50 {
-            client.kv.put(noise.put("f", 400_000)).await.unwrap();
-        }
-        disk.fill(0);
-        std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
-        client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
-        let waits = |member: &Member| member.log().contains("waits for free disk space");
-        until(&mut member, "the compaction runs", async |member| {
-            waits(member) || member.log().contains("collected garbage")
-        })
-        .await;
-        assert_eq!(client.count(range("f")).await, 1);
-        disk.clear();
-        until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
-        if waits(&member) {
-            return;
-        }
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    let mut noise = Noise::new(1);
+    let disk = Small::StoreAlone.mount(&mut member, DISK_MIB);
+    let mut client = member.start_ready().await;
+    for _ in 0..50 {
+        client.kv.put(noise.put("f", 400_000)).await.unwrap();
     }
-    panic!("no compaction had to wait");
+    // A flush or a deletion of files would free space after the disk is filled. A defragmentation and a restart leave
+    // none of them pending.
+    client.maintenance.defragment(kuorum_proto::etcdserverpb::DefragmentRequest {}).await.unwrap();
+    member.stop();
+    let mut client = member.start_ready().await;
+    disk.fill(0);
+    std::fs::rename(member.data_dir().join("member/ballast"), disk.path().join("taken")).unwrap();
+
+    client.kv.compact(CompactionRequest { revision: 50, physical: false }).await.unwrap();
+    said(&mut member, "waits for free disk space").await;
+    assert_eq!(client.count(range("f")).await, 1);
+    disk.clear();
+    until(&mut member, "the history is freed", async |_| db_bytes(&client).await < 5 << 20).await;
 }
 
 #[tokio::test]

@@ -10,13 +10,13 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::client::Client;
-use kuorum_tests::clock::{Deadline, now};
+use kuorum_tests::clock::now;
+use kuorum_tests::hang::{self, HangDeadline};
 use kuorum_tests::member::{LONG_REQUEST_TIMEOUT, Member};
-use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::process::{self, Process};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
-use kuorum_tests::{eventually, kv, raw};
+use kuorum_tests::{eventually, kv, latency, raw};
 use prost::Message as _;
 use tonic::transport::Endpoint;
 use tonic::{Code, Streaming};
@@ -24,7 +24,7 @@ use tonic::{Code, Streaming};
 const RANGE: &str = "/etcdserverpb.KV/Range";
 /// The memory of an idle member. It takes some 60 MB, and full caches take 128 MB more.
 const IDLE_BYTES: u64 = 250 << 20;
-/// A put that takes longer was held up. On a busy machine a put waits for a fraction of a second.
+/// A put that takes longer was held up.
 const PUT_WITHIN: Duration = Duration::from_secs(2);
 
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
@@ -114,15 +114,9 @@ async fn answers_that_nobody_reads_take_next_to_no_memory() {
     fill(&client, VALUES, 1 << 20).await;
     // All answers together would take 3.6 GB.
     let request = all();
-    let mut unread = Vec::new();
-    holds_up_nobody(PUT_WITHIN, async || {
-        unread.clear();
-        let asked = join_all((0..CLIENTS).map(|_| ask(&member, &request)));
-        let (asked, longest) = put_beside(&client, asked).await;
-        unread = asked;
-        longest
-    })
-    .await;
+    let asked = join_all((0..CLIENTS).map(|_| ask(&member, &request)));
+    let (unread, longest) = put_beside(&client, asked).await;
+    latency::check("a put beside unread answers", longest, PUT_WITHIN);
     let peak = process::peak_bytes(Process(member.id()));
     assert!(peak < IDLE_BYTES + (200 << 20), "{} MiB", peak >> 20);
 
@@ -153,16 +147,12 @@ async fn large_answers_wait_for_buffer_space_and_small_ones_do_not() {
     for _ in 0..4 {
         unread.push(ask(&member, &request).await);
     }
-    holds_up_nobody(PUT_WITHIN, async || {
-        let mut kv = client.kv.clone();
-        let (answer, longest) = put_beside(&client, kv.range(request.clone())).await;
-        let refused = answer.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, "etcdserver: too many requests"));
-        longest
-    })
-    .await;
-    // A closed connection frees its share of the buffer.
     let mut kv = client.kv.clone();
+    let (answer, longest) = put_beside(&client, kv.range(request.clone())).await;
+    let refused = answer.unwrap_err();
+    assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, "etcdserver: too many requests"));
+    latency::check("a put beside a range that waits for the buffer", longest, PUT_WITHIN);
+    // A closed connection frees its share of the buffer.
     let (answer, ()) = tokio::join!(kv.range(request), async { drop(unread) });
     assert_eq!(answer.unwrap().into_inner().kvs.len(), 60);
 }
@@ -184,25 +174,22 @@ async fn reads_of_large_values_hold_up_nobody() {
     let greedy = Client::new(&member.endpoint());
     // The member gives new connections to its threads in turn, so these clients reach all of them.
     let others: Vec<Client> = (0..4).map(|_| Client::new(&member.endpoint())).collect();
-    holds_up_nobody(PUT_WITHIN, async || {
-        let reads = join_all((0..READS).map(|_| {
-            let mut kv = greedy.kv.clone();
-            let by_value = by_value.clone();
-            async move { kv.range(by_value).await.unwrap().into_inner().kvs.len() }
-        }));
-        let reads = async { (reads.await, Duration::ZERO) }.boxed_local();
-        let reads = others.iter().fold(reads, |reads, other| {
-            async move {
-                let ((read, before), longest) = put_beside(other, reads).await;
-                (read, longest.max(before))
-            }
-            .boxed_local()
-        });
-        let (read, longest) = reads.await;
-        assert_eq!(read, [1; READS]);
-        longest
-    })
-    .await;
+    let reads = join_all((0..READS).map(|_| {
+        let mut kv = greedy.kv.clone();
+        let by_value = by_value.clone();
+        async move { kv.range(by_value).await.unwrap().into_inner().kvs.len() }
+    }));
+    let reads = async { (reads.await, Duration::ZERO) }.boxed_local();
+    let reads = others.iter().fold(reads, |reads, other| {
+        async move {
+            let ((read, before), longest) = put_beside(other, reads).await;
+            (read, longest.max(before))
+        }
+        .boxed_local()
+    });
+    let (read, longest) = reads.await;
+    assert_eq!(read, [1; READS]);
+    latency::check("a put beside reads of large values", longest, PUT_WITHIN);
 }
 
 /// Whether the member has neither answered nor closed a connection.
@@ -243,7 +230,7 @@ async fn half_a_greeting_on_the_peer_port_costs_nothing_and_ends() {
     // Accepting the connections costs CPU, which may last into the first seconds. A cost per open connection shows in every
     // second. A second counts only if some are still open at its end, because the member closes stalled ones.
     let mut half = Vec::new();
-    let mut seconds = Vec::new();
+    let deadline = HangDeadline::after(ANSWER_WITHIN / 2);
     loop {
         if !half.iter().any(stands) {
             half = (0..900).map(|_| begin()).collect();
@@ -254,21 +241,17 @@ async fn half_a_greeting_on_the_peer_port_costs_nothing_and_ends() {
         if taken.cpu < Duration::from_millis(100) && half.iter().any(stands) {
             break;
         }
-        seconds.push(taken);
-        assert!(seconds.len() < 30, "{seconds:?}");
+        assert!(!deadline.has_passed(), "the member never becomes idle; its last second took {taken:?}");
     }
     // There are more connections than slots. The oldest are evicted, so the member can still serve an HTTP endpoint.
-    holds_up_nobody(PUT_WITHIN, async || {
-        half.clear();
-        half.extend((0..1_000).map(|_| begin()));
-        let begun = now();
-        let mut connection = TcpStream::connect(("127.0.0.1", member.peer_port)).unwrap();
-        connection.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
-        connection.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-        assert_eq!(status(&mut connection), "200");
-        now() - begun
-    })
-    .await;
+    half.clear();
+    half.extend((0..1_000).map(|_| begin()));
+    let begun = now();
+    let mut connection = TcpStream::connect(("127.0.0.1", member.peer_port)).unwrap();
+    connection.set_read_timeout(Some(ANSWER_WITHIN)).unwrap();
+    connection.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+    assert_eq!(status(&mut connection), "200");
+    latency::check("a request beside stalled connections", now() - begun, PUT_WITHIN);
 }
 
 #[tokio::test]
@@ -280,7 +263,7 @@ async fn idle_connections_keep_out_neither_clients_nor_members() {
     let idle: Vec<_> = (0..700).map_while(|_| std::net::TcpStream::connect(member.endpoint()).ok()).collect();
     assert!(idle.len() > 400, "only {} connections were taken", idle.len());
     // Idle connections keep their slots for two minutes, unless they are evicted.
-    let deadline = Deadline::after(ANSWER_WITHIN);
+    let deadline = HangDeadline::after(ANSWER_WITHIN);
     Client::new(&member.endpoint()).kv.put(kv::put("a", "1")).await.unwrap();
     for port in [member.client_port, member.peer_port] {
         let connection = tokio::net::TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -289,7 +272,7 @@ async fn idle_connections_keep_out_neither_clients_nor_members() {
         tokio::io::AsyncWriteExt::write_all(&mut write, version).await.unwrap();
         let mut head = [0; 12];
         let answer = tokio::io::AsyncReadExt::read_exact(&mut read, &mut head);
-        tokio::time::timeout(ANSWER_WITHIN, answer).await.expect("there is a place").unwrap();
+        hang::timeout(ANSWER_WITHIN, answer).await.expect("there is a place").unwrap();
         assert_eq!(&head, b"HTTP/1.1 200");
     }
     assert!(!deadline.has_passed());
@@ -319,7 +302,7 @@ async fn snapshots_that_are_hardly_read_are_evicted_for_others() {
         }
         Ok::<_, tonic::Status>(bytes)
     };
-    let bytes = tokio::time::timeout(ANSWER_WITHIN, read_whole).await.expect("a place becomes free").unwrap();
+    let bytes = hang::timeout(ANSWER_WITHIN, read_whole).await.expect("a place becomes free").unwrap();
     assert!(bytes > VALUES << 20, "{bytes}");
     // One of the slow clients lost its slot, and is told why. The others continue.
     let mut ends = Vec::new();

@@ -9,14 +9,14 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::hang::HangDeadline;
-use kuorum_tests::kv;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{kv, latency};
 use tempfile::TempDir;
 
 const SILENT: usize = 1_000;
 const WATCHES: usize = 2_000;
-/// The machine may be busy. A put that is blocked by stalled handshakes takes ten seconds.
+/// A put that is blocked by stalled handshakes takes ten seconds.
 const PUT_WITHIN: Duration = Duration::from_secs(8);
 /// The start of a TLS handshake record that announces 512 bytes.
 const HALF_A_GREETING: [u8; 11] = [0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03];
@@ -52,7 +52,7 @@ async fn silent_handshakes_hold_up_nobody() {
         })
         .collect();
     let longest = put(&mut standing).await.max(put(&mut member.client()).await);
-    assert!(longest < PUT_WITHIN, "a put took {longest:?} beside {SILENT} silent handshakes");
+    latency::check("a put beside silent handshakes", longest, PUT_WITHIN);
     // Each connection is closed within the handshake timeout.
     let last = silent.into_iter().next_back().unwrap();
     last.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
@@ -77,7 +77,7 @@ async fn two_thousand_watches_on_one_connection_hold_up_nobody() {
     let mut other = member.client();
     for _ in 0..10 {
         let took = put(&mut other).await;
-        assert!(took < PUT_WITHIN, "a put took {took:?} beside {WATCHES} watches");
+        latency::check("a put beside unread watches", took, PUT_WITHIN);
     }
     for watch in &mut watches {
         let mut events = 0;

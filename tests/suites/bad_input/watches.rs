@@ -9,13 +9,13 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
 use kuorum_tests::hang;
 use kuorum_tests::kv;
+use kuorum_tests::latency;
 use kuorum_tests::member::Member;
-use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::subject::Subject;
 use pb::watch_request::RequestUnion;
 use tonic::Streaming;
 
-/// An event normally takes a millisecond, and some hundred on a busy machine. An event that takes longer was held up.
+/// An event normally takes a millisecond. An event that takes longer was held up.
 const IN_TIME: Duration = Duration::from_secs(2);
 /// An event that takes longer will not come.
 const COMES_WITHIN: Duration = Duration::from_secs(60);
@@ -100,18 +100,17 @@ async fn floods_of_requests_on_a_watch_stream_hold_up_nobody() {
         put(&client, &format!("history{number}"), 10).await;
     }
     for (name, requests) in floods {
-        eprintln!("{name}");
-        holds_up_nobody(IN_TIME, async || {
-            flood(&member, requests.clone()).await;
-            let begun = now();
-            put(&client, "watched", 10).await;
-            assert_eq!(next(&mut watched, name).await.events.len(), 1);
-            let event = now() - begun;
-            let mut new = watch(&client, create("watched".to_owned(), "", 0)).await;
-            assert!(next(&mut new, name).await.created);
-            event.max(now() - begun - event)
-        })
-        .await;
+        flood(&member, requests).await;
+
+        let begun = now();
+        put(&client, "watched", 10).await;
+        assert_eq!(next(&mut watched, name).await.events.len(), 1);
+        latency::check(&format!("an event after {name}"), now() - begun, IN_TIME);
+
+        let begun = now();
+        let mut new = watch(&client, create("watched".to_owned(), "", 0)).await;
+        assert!(next(&mut new, name).await.created);
+        latency::check(&format!("a new watch after {name}"), now() - begun, IN_TIME);
     }
 }
 

@@ -12,8 +12,8 @@ use crate::cluster::corruption::corrupt_members;
 use crate::cluster::only_copy::{copy_of, salvaged, status};
 
 const DONE_WITHIN: Duration = Duration::from_secs(60);
-/// A split vote gives the two histories different terms, and Raft then tells them apart by itself.
-const ATTEMPTS_MAX: usize = 5;
+/// Longer than any start, so that no timer starts an election.
+const NO_TIMED_ELECTION: &str = "--election-timeout=30000";
 
 /// The entries of one history: first puts, and then lease grants, which add no revision.
 #[derive(Clone, Copy)]
@@ -37,31 +37,33 @@ async fn write(cluster: &Cluster, value: &str, entries: Entries) -> [u64; 2] {
 
 /// A cluster whose first member is down, and has `lost` in the place of the start of `kept`. Also returns that member's id.
 async fn rolled_back(flags: &[&str], lost: Entries, kept: Entries) -> (Cluster, u64) {
-    for _ in 0..ATTEMPTS_MAX {
-        let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, flags, None);
-        cluster.start().await;
-        write(&cluster, "common", Entries { puts: 3, grants: 0 }).await;
-        cluster.aligned().await;
-        let id = cluster.id(0).await;
-        cluster.kill();
-        cluster.members[1..].iter().for_each(|member| files::copy(member.data_dir(), &member.home().join("earlier")));
-        cluster.start().await;
-        let terms = write(&cluster, "lost", lost).await;
-        cluster.aligned().await;
-        cluster.kill();
-        for member in &mut cluster.members[1..] {
-            fs::remove_dir_all(member.data_dir()).unwrap();
-            fs::rename(member.home().join("earlier"), member.data_dir()).unwrap();
-            member.start();
-        }
-        for member in &mut cluster.members[1..] {
-            member.ready().await;
-        }
-        if terms[0] == terms[1] && write(&cluster, "kept", kept).await == terms {
-            return (cluster, id);
-        }
+    let mut cluster = Cluster::with_only(&Subject::kuorum(), 3, &[flags, &[NO_TIMED_ELECTION]].concat(), None);
+    // Both histories need the same terms at the same indexes, or Raft finds the difference by itself. So only the
+    // second member campaigns: no vote is split, and both histories continue the log of the same leader.
+    for number in [0, 2] {
+        cluster.members[number].flags.push("--initial-election-tick-advance=false".to_owned());
     }
-    panic!("the two histories never had the same term");
+    cluster.start().await;
+    write(&cluster, "common", Entries { puts: 3, grants: 0 }).await;
+    cluster.aligned().await;
+    let id = cluster.id(0).await;
+    cluster.kill();
+    cluster.members[1..].iter().for_each(|member| files::copy(member.data_dir(), &member.home().join("earlier")));
+    cluster.start().await;
+    let terms = write(&cluster, "lost", lost).await;
+    cluster.aligned().await;
+    cluster.kill();
+    for member in &mut cluster.members[1..] {
+        fs::remove_dir_all(member.data_dir()).unwrap();
+        fs::rename(member.home().join("earlier"), member.data_dir()).unwrap();
+        member.start();
+    }
+    for member in &mut cluster.members[1..] {
+        member.ready().await;
+    }
+    assert_eq!(terms[0], terms[1], "the lost history has one term");
+    assert_eq!(write(&cluster, "kept", kept).await, terms, "both histories have the same term");
+    (cluster, id)
 }
 
 async fn is_named(cluster: &Cluster, id: u64) {
@@ -130,19 +132,12 @@ async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_
 #[ignore = "slow"]
 async fn the_initial_check_stops_a_member_with_a_higher_revision() {
     let (lost, kept) = (Entries { puts: 10, grants: 0 }, Entries { puts: 0, grants: 30 });
-    for _ in 0..ATTEMPTS_MAX {
-        let (mut cluster, _) = rolled_back(&[], lost, kept).await;
-        let member = &mut cluster.members[0];
-        member.flags.push("--feature-gates=InitialCorruptCheck=true".to_owned());
-        member.start();
-        assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
-        if member.log().contains("found data inconsistency with peers") {
-            return;
-        }
-        // If the leader resends an entry that the member has committed, Raft stops the member before the check runs.
-        assert!(member.log().contains("the logs do not belong together"), "{}", member.log_tail());
-    }
-    panic!("the initial check never found the difference");
+    let (mut cluster, _) = rolled_back(&[], lost, kept).await;
+    let member = &mut cluster.members[0];
+    member.flags.push("--feature-gates=InitialCorruptCheck=true".to_owned());
+    member.start();
+    assert!(member.ready_within(DONE_WITHIN).await.is_err(), "it serves");
+    assert!(member.log().contains("found data inconsistency with peers"), "{}", member.log_tail());
 }
 
 #[tokio::test]

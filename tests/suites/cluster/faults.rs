@@ -373,23 +373,18 @@ fn draw(random: &mut Random, below: usize) -> usize {
 async fn stale_reads_are_seen_by_the_checker() {
     let seed = seed("stale_reads_are_seen_by_the_checker");
     let mut stage = started(seed, as_it_is).await;
-    // On a busy machine a short load may show no stale read.
-    for round in 0..10 {
-        let (before, _) = stage.cluster.aligned().await;
-        for (from, to) in Stage::links() {
-            stage.network.set(from, to, Condition::Slow { bytes: 1 << 16, delay: Duration::from_millis(20) });
-        }
-        let load = stage.load(&format!("stale{round}"), before + 1);
-        let mut recorder = Recorder::start(Load { serializable: true, ..load });
-        tokio::time::sleep(2 * QUIET).await;
-        recorder.stop().await;
-        stage.network.heal();
-        let (revision, _) = stage.cluster.aligned().await;
-        let history = recorder.finish(revision).await;
-        if let Err(verdict) = linearizability::check(&history) {
-            assert!(verdict.contains("read a revision below that of"), "{verdict}");
-            return;
-        }
+    let (before, _) = stage.cluster.aligned().await;
+    for (from, to) in Stage::links() {
+        stage.network.set(from, to, Condition::Slow { bytes: 1 << 16, delay: Duration::from_millis(20) });
     }
-    panic!("no stale read was seen");
+    let load = stage.load("stale", before + 1);
+    let mut recorder = Recorder::start(Load { serializable: true, ..load });
+    kuorum_tests::eventually!(recorder.has_stale_read(), "none of {} answers is stale", recorder.answered());
+    recorder.stop().await;
+    stage.network.heal();
+
+    let (revision, _) = stage.cluster.aligned().await;
+    let history = recorder.finish(revision).await;
+    let verdict = linearizability::check(&history).expect_err("the checker finds the stale read");
+    assert!(verdict.contains("read a revision below that of"), "{verdict}");
 }

@@ -9,8 +9,8 @@ use kuorum_tests::client::Client;
 use kuorum_tests::clock::now;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::kv;
+use kuorum_tests::latency;
 use kuorum_tests::member::Member;
-use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use pb::request_op::Request;
@@ -25,7 +25,7 @@ const RANGES: usize = 100;
 /// The most memory that a member may take. An idle one takes some 60 MB. One answer may read 256 MiB, and encoding it
 /// takes more.
 const MEMORY_BYTES_MAX: u64 = 900 << 20;
-/// A put that takes longer was held up. On a busy machine a put waits for a fraction of a second.
+/// A put that takes longer was held up.
 const PUT_WITHIN: Duration = Duration::from_secs(5);
 
 /// The most memory that a member has held so far.
@@ -57,24 +57,20 @@ async fn a_write_that_reads_the_store_a_hundred_times_harms_nobody() {
     let written = kv::put("written", "1");
     let mut success = vec![kv::op(Request::RequestRange(all)); RANGES];
     success.push(kv::op(Request::RequestPut(written)));
-    holds_up_nobody(PUT_WITHIN, async || {
-        let mut asking = client.clone();
-        let success = success.clone();
-        let greedy = async { asking.kv.txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }).await };
-        let others = async {
-            let mut longest = Duration::ZERO;
-            for number in 0..50 {
-                let begun = now();
-                client.put("other", &number.to_string()).await.unwrap();
-                longest = longest.max(now() - begun);
-            }
-            longest
-        };
-        let (refused, longest) = tokio::join!(greedy, others);
-        assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+    let mut asking = client.clone();
+    let greedy = async { asking.kv.txn(pb::TxnRequest { success, ..pb::TxnRequest::default() }).await };
+    let others = async {
+        let mut longest = Duration::ZERO;
+        for number in 0..50 {
+            let begun = now();
+            client.put("other", &number.to_string()).await.unwrap();
+            longest = longest.max(now() - begun);
+        }
         longest
-    })
-    .await;
+    };
+    let (refused, longest) = tokio::join!(greedy, others);
+    assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+    latency::check("a put beside the greedy transaction", longest, PUT_WITHIN);
     assert_eq!(get(&mut client, "written", false).await.unwrap(), "1");
     let delete = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
     let deleted = client.kv.delete_range(delete).await.unwrap().into_inner();

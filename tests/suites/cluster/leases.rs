@@ -32,22 +32,25 @@ async fn grant(client: &Client, id: i64, ttl: i64) {
     client.lease.clone().lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("a lease is granted");
 }
 
-/// Grants a short lease with a key, and checks both when it is about to expire. Returns whether it was gone. `None` if the
-/// result is inconclusive, because a busy machine took too long.
-async fn is_gone([granting, renewing, reading]: [Client; 3], id: i64, late: Duration) -> Option<bool> {
+/// Grants a short lease with a key, awaits `wait`, and renews the lease. Asserts that the key exists exactly if the
+/// renewal has succeeded. Returns whether the lease was gone.
+async fn is_gone([granting, renewing, reading]: [Client; 3], id: i64, wait: impl AsyncFnOnce()) -> bool {
     let key = format!("service/{id}");
     grant(&granting, id, SHORT_TTL).await;
     let put = pb::PutRequest { lease: id, ..kv::put(key.clone(), "here") };
-    granting.kv.clone().put(put).await.ok()?;
-    tokio::time::sleep(late).await;
-    let kept = Deadline::after(Duration::from_secs(SHORT_TTL.cast_unsigned()));
+    // On a busy machine the lease may expire before this put.
+    let has_key = granting.kv.clone().put(put).await.is_ok();
+    wait().await;
+
+    let renewal = Deadline::after(Duration::from_secs(SHORT_TTL.cast_unsigned()));
     let ttl = renewed(&renewing, std::iter::once(id)).await[0].1;
     let value = get(&mut reading.clone(), &key, false).await.unwrap();
-    if ttl > 0 && kept.has_passed() {
-        return None;
+    if ttl == 0 {
+        assert_eq!(value, "", "lease {id} is gone, but its key is not");
+    } else if has_key && !renewal.has_passed() {
+        assert_eq!(value, "here", "lease {id} was renewed for {ttl} s");
     }
-    assert_eq!(value, if ttl > 0 { "here" } else { "" }, "lease {id}, told a TTL of {ttl}");
-    Some(ttl == 0)
+    ttl == 0
 }
 
 /// Renews leases on one stream. Returns the ids and TTLs of the answers in their order. Each renewal leaves in a
@@ -95,17 +98,22 @@ async fn thousands_of_leases_of_one_client_are_kept_by_any_member() {
 async fn a_lease_is_gone_only_once_its_keys_are() {
     let cluster = Cluster::started(&Subject::kuorum(), 3, &["--election-timeout=1300"]).await;
     let mut random = Random::new(seed("a_lease_is_gone_only_once_its_keys_are"));
-    for round in 0..20 {
-        let holders = (1..=90).map(|id| {
-            let clients = [0; 3].map(|_| cluster.client(usize::try_from(random.below(3)).unwrap()));
-            let late = Duration::from_millis(random.between(1_950, 2_250));
-            is_gone(clients, 100 * round + id, late)
-        });
-        if futures::future::join_all(holders).await.contains(&Some(true)) {
-            return;
-        }
-    }
-    panic!("none had run out");
+    // These holders renew at about the time of the expiry.
+    let holders = (1..=90).map(|id| {
+        let clients = [0; 3].map(|_| cluster.client(usize::try_from(random.below(3)).unwrap()));
+        let late = Duration::from_millis(random.between(1_950, 2_250));
+        is_gone(clients, id, async move || tokio::time::sleep(late).await)
+    });
+    // This one renews as soon as its lease is reported as expired. So one lease is gone on a machine of any speed.
+    let request = pb::LeaseTimeToLiveRequest { id: 100, keys: false };
+    let mut lease = cluster.client(0).lease;
+    let until_expired = async || {
+        let mut ttl = async || lease.lease_time_to_live(request).await.unwrap().into_inner().ttl;
+        kuorum_tests::eventually!(ttl().await < 0, "the lease never expires");
+    };
+    let last = is_gone([0, 1, 2].map(|number| cluster.client(number)), request.id, until_expired);
+    let (_, is_last_gone) = tokio::join!(futures::future::join_all(holders), last);
+    assert!(is_last_gone, "an expired lease was renewed");
 }
 
 /// The keys of a lease can exceed the size limit of a peer message. The leader must survive that.

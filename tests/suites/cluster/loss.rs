@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::clock::Deadline;
+use kuorum_tests::clock::{Deadline, now};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
+use kuorum_tests::latency;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use tonic::Code;
@@ -37,7 +38,7 @@ async fn a_minority_refuses_writes_and_serves_serializable_reads_until_the_other
     let other = 3 - leader - left;
     cluster.members[other].kill();
     assert_eq!(get(&mut client, "k", true).await.unwrap(), "with two");
-    let deadline = Deadline::after(GIVES_UP_WITHIN);
+    let deadline = HangDeadline::after(GIVES_UP_WITHIN);
     let mut reading = client.clone();
     let mut comparing = client.clone();
     // A client asks in this way whether it still holds its lock.
@@ -99,8 +100,9 @@ async fn writes_go_on_after_the_leader_is_killed() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_leader_that_is_killed_is_replaced_at_once() {
-    // Even a busy machine does not stall a process for half as long.
-    let election_timeout = Duration::from_secs(10);
+    const REPLACED_WITHIN: Duration = Duration::from_secs(5);
+    // A wait of half this timeout counts as a hang.
+    let election_timeout = Duration::from_secs(40);
     let flags = [format!("--election-timeout={}", election_timeout.as_millis())];
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[&flags[0]]).await;
     let leader = cluster.leader().await;
@@ -112,25 +114,31 @@ async fn a_leader_that_is_killed_is_replaced_at_once() {
         client.put("k", "before").await.unwrap();
         clients.push(tokio::spawn(async move {
             let mut written = 0;
+            let mut longest = Duration::ZERO;
             while !ends.load(Ordering::Relaxed) || written == 0 {
-                let begun = Deadline::after(election_timeout / 2);
+                let begun = now();
+                let deadline = HangDeadline::after(election_timeout / 2);
                 written += u32::from(client.put("k", "after").await.is_ok());
-                assert!(!begun.has_passed(), "a write waited for the leader that is gone");
+                assert!(!deadline.has_passed(), "a write waited for the leader that is gone");
+                longest = longest.max(now() - begun);
             }
+            longest
         }));
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     cluster.members[leader].kill();
-    let killed = Deadline::after(election_timeout / 2);
+    let killed_at = now();
+    let killed = HangDeadline::after(election_timeout / 2);
     let other = cluster.client((leader + 1) % 3);
     // One that was sent to the leader that is gone is refused.
     while let Err(refused) = other.put("k", "after").await {
         assert!(!killed.has_passed(), "{refused}");
     }
     assert!(!killed.has_passed(), "no other leader in time");
+    latency::check("the first put after the kill", now() - killed_at, REPLACED_WITHIN);
     ends.store(true, Ordering::Relaxed);
     for client in clients {
-        client.await.unwrap();
+        latency::check("a put that was in flight", client.await.unwrap(), REPLACED_WITHIN);
     }
 }
 

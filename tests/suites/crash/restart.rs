@@ -5,12 +5,11 @@ use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
-use kuorum_tests::clock::Deadline;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
-use kuorum_tests::{eventually, kv};
+use kuorum_tests::{eventually, files, kv};
 
 /// A stop that takes longer counts as a hang.
 const STOPPED_WITHIN: Duration = Duration::from_secs(60);
@@ -275,23 +274,33 @@ async fn a_member_killed_before_its_first_write_starts_again() {
     }
 }
 
+/// Holds the port of the first TCP socket, as a process that is still ending would, until five calls of `bind` have
+/// failed. Then it releases the port, and creates the directory `RELEASED`.
+const HOLDS_PORT: &str = r#"#define _GNU_SOURCE
+#include <stdlib.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static int calls, holder;
+int bind(int fd, const struct sockaddr *address, socklen_t length) {
+    if (address->sa_family == AF_INET && ++calls == 1) {
+        holder = socket(AF_INET, SOCK_STREAM, 0);
+        if (syscall(SYS_bind, holder, address, length) || listen(holder, 1)) abort();
+    } else if (address->sa_family == AF_INET && calls == 6) {
+        close(holder);
+        mkdir(getenv("RELEASED"), 0700);
+    }
+    return syscall(SYS_bind, fd, address, length);
+}"#;
+
 /// Case 57 failed once in twenty runs. The process that had chosen the port still held it.
 #[tokio::test]
 async fn a_port_is_waited_for_while_its_last_owner_ends() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
-    for _ in 0..20 {
-        let taken = std::net::TcpListener::bind(member.endpoint()).unwrap();
-        // The member retries for a second. The test is inconclusive if it stalled for most of that itself.
-        let fair = Deadline::after(Duration::from_millis(700));
-        member.start();
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        drop(taken);
-        let is_fair = !fair.has_passed();
-        match member.ready_within(DONE_WITHIN).await {
-            Ok(_) => return,
-            Err(problem) => assert!(!is_fair, "{problem}\n{}", member.log_tail()),
-        }
-        member.kill();
-    }
-    panic!("this machine is too busy for this test");
+    let library = files::compile_library(member.home(), HOLDS_PORT);
+    let released = member.home().join("released");
+    member.preload(&library, "RELEASED", &released);
+    member.start_ready().await;
+    assert!(released.exists(), "the port was never in use");
 }

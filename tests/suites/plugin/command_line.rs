@@ -82,10 +82,8 @@ async fn people_get_tables_and_refusals_in_words() {
     // does not wait for that for ever.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silence = silent.local_addr().unwrap().to_string();
-    let words = ["list", "--output", "json", "--timeout", "1", "--endpoints"];
-    // On a busy machine the member itself may not answer within a second, but not each time.
-    let mut lists = (0..10).map(|_| plugin(&[&words[..], &[&format!("{silence},{endpoint}")]].concat()));
-    let answered = lists.find(|list| list.code == 0).expect("the second endpoint answers");
+    let endpoints = format!("{silence},{endpoint}");
+    let answered = plugin(&["list", "--output", "json", "--timeout", "120", "--endpoints", &endpoints]);
     assert_eq!(answered.json()["policy_epoch"], 1);
     let unanswered = plugin(&["load", one, "--output", "json", "--timeout", "1", "--endpoints", &silence]);
     assert!(unanswered.refusal().contains("did not answer within 1 s"), "{unanswered:?}");

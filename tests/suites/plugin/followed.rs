@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
+use kuorum_tests::clock::now;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::hang::HangDeadline;
+use kuorum_tests::latency;
 use kuorum_tests::plugin_command::{Tail, ask};
 use kuorum_tests::subject::Subject;
 use serde_json::Value;
@@ -15,6 +17,8 @@ const COMES_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 /// Far more verdicts than a tail shows in a second.
 const MANY: u64 = 1_000;
+/// The most verdicts that allow which a tail shows in one second of the clock.
+const SHOWN_PER_SECOND: u64 = 200;
 
 /// Puts a key through a member again and again until that member's tail shows a line. Returns that line.
 pub(crate) async fn first_line(cluster: &Cluster, asked: usize, tail: &Tail) -> Value {
@@ -88,18 +92,15 @@ async fn verdicts_are_told_as_they_happen() {
     let denied = line_about(&tail, "/guarded/enforced");
     assert_eq!((&denied["mode"], &denied["revision"]), (&"enforce".into(), &1.into()), "{denied}");
 
-    // Only some of the verdicts that allow are shown, if there are many in a second. The others are counted. A busy
-    // machine may need several tries until there are so many.
-    let mut is_any_left_out = false;
-    for _ in 0..20 {
-        let (told, left_out) = told_of_many(&cluster, &tail).await;
-        assert_eq!(told + left_out, MANY);
-        is_any_left_out = left_out > 0;
-        if is_any_left_out {
-            break;
-        }
-    }
-    assert!(is_any_left_out, "all were told");
+    // Only some of the verdicts that allow are shown, if there are many in a second. The others are counted.
+    let begun = now();
+    let (shown, left_out) = told_of_many(&cluster, &tail).await;
+    let took = now() - begun;
+    assert_eq!(shown + left_out, MANY);
+    // The puts may begin and end in the middle of a second.
+    assert!(shown <= SHOWN_PER_SECOND * (took.as_secs() + 2), "{shown} verdicts were shown in {took:?}");
+    // Within this time, the bound above implies that some are left out.
+    latency::check("a thousand puts", took, Duration::from_millis(2_999));
     cluster.members[0].signal("TERM");
     assert!(cluster.members[0].exited_within(COMES_WITHIN).is_some(), "it waits for whoever follows a plugin");
 }

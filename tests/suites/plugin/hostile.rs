@@ -9,14 +9,13 @@ use bytes::Bytes;
 use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{PluginLoadRequest, PluginUploadBegin, PluginUploadRequest};
-use kuorum_tests::block_on;
-use kuorum_tests::clock::{Deadline, now};
+use kuorum_tests::clock::now;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
+use kuorum_tests::latency;
 use kuorum_tests::member::LONG_REQUEST_TIMEOUT;
-use kuorum_tests::pace::holds_up_nobody;
 use kuorum_tests::plugin_command::{ask, metrics};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::process::signal;
@@ -48,9 +47,9 @@ async fn misbehaves(act: &str, on_failure: &str, limits: &[&str]) -> Result<i64,
     ask(&cluster.members[0], &["activate", "probe"]).json();
 
     put(&cluster, 0, "/good/before", "v").await.unwrap();
-    let deadline = Deadline::after(BOUND);
+    let deadline = HangDeadline::after(BOUND);
     let told = put(&cluster, 0, "/bad/k", "v").await;
-    assert!(!deadline.has_passed(), "{act} took {:?}", deadline.elapsed());
+    assert!(!deadline.has_passed(), "{act} took longer than {BOUND:?}");
     // The plugin checks the first of these puts, and not the second.
     put(&cluster, 0, "/good/after", "v").await.unwrap();
     put(&cluster, 0, "elsewhere", "v").await.unwrap();
@@ -142,13 +141,13 @@ async fn files_that_are_no_plugins_are_refused() {
         ("table", of("(module (table 4000000000 funcref))"), "4000000000 initial table elements"),
     ] {
         let path = write_file(&cluster, name, &file);
-        let deadline = Deadline::after(BOUND);
+        let deadline = HangDeadline::after(BOUND);
         let refused = load(&cluster, 0, &path, &["--name", "probe"]);
         assert!(refused.refusal().contains(why), "{name}: {refused:?}");
         let refused = brought(&cluster, &file).await;
         let why = if name == "empty" { "this one has 0" } else { why };
         assert!(refused.contains(why), "{name}: {refused}");
-        assert!(!deadline.has_passed(), "{name} took {:?}", deadline.elapsed());
+        assert!(!deadline.has_passed(), "{name} took longer than {BOUND:?}");
         put(&cluster, 0, "/k", "v").await.unwrap();
     }
     let refused = load(&cluster, 0, &golden_path("probe"), &["--name", "probe", "--config-json", "{\"invalid\":true}"]);
@@ -193,8 +192,6 @@ fn compile_bomb() -> String {
     format!("(module (func {} {begin}{body}{end}))", "(local i32)".repeat(locals))
 }
 
-const ATTEMPTS: usize = 8;
-
 /// A slow plugin delays only the requests that it checks. In shadow mode it delays none.
 #[tokio::test]
 #[ignore = "slow"]
@@ -219,27 +216,24 @@ async fn a_slow_plugin_holds_up_nobody_else() {
     assert!(line[spared.len()..].parse::<u32>().unwrap() > 0, "{line}");
 
     ask(&cluster.members[0], &["activate", "probe"]).json();
-    // If others waited for it, no attempt would succeed. On a busy machine some may fail all the same.
-    let mut is_overtaken = false;
-    for _ in 0..ATTEMPTS {
-        let mut bad = std::pin::pin!(put(&cluster, 0, "/bad/k", "v"));
-        // Each put has a connection of its own, so some of them are served by the same thread of the member.
-        let mut good = std::pin::pin!(async {
-            for _ in 0..16 {
-                put(&cluster, 0, "/good/k", "v").await.unwrap();
-            }
-        });
-        tokio::select! {
-            biased;
-            told = &mut bad => assert!(told.is_err(), "{told:?}"),
-            () = &mut good => {
-                is_overtaken = true;
-                bad.await.unwrap_err();
-                break;
-            }
+    // This put ends after the shadow calls, so they no longer occupy the threads for slow plugins.
+    put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
+
+    let begun = now();
+    let bad = async {
+        put(&cluster, 0, "/bad/k", "v").await.unwrap_err();
+        now() - begun
+    };
+    // Each put has a connection of its own, so some of them are served by the same thread of the member.
+    let good = async {
+        for _ in 0..16 {
+            put(&cluster, 0, "/good/k", "v").await.unwrap();
         }
-    }
-    assert!(is_overtaken, "the plugin was not asked, or others waited for it");
+        now() - begun
+    };
+    let (bad_took, good_took) = tokio::join!(bad, good);
+    // If the good puts waited for the slow call, they would end after it.
+    latency::check("a series of puts beside a slow call", good_took, bad_took);
 }
 
 /// A plugin that starts quickly while it is prepared, since `validate-config` leaves a mark in its memory. Every later
@@ -256,37 +250,34 @@ const TWO_FACED: &str = r#"(module
     (func (export "kuorum:policy/admission@0.1.0#check") (param i32) (result i32) unreachable))"#;
 
 /// A plugin whose instances start slowly delays only the requests that it checks, enforced or in shadow mode.
-#[test]
+#[tokio::test]
 #[ignore = "slow"]
-fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
-    // Each attempt has its own member, since a plugin that keeps failing is quarantined.
-    block_on(holds_up_nobody(Duration::from_secs(1), async || {
-        let mut longest = Duration::ZERO;
-        let cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 1, &[]).await;
-        let mut manifest = manifest("closed");
-        manifest["admission"]["match"][0]["prefix"] = json!("/bad/");
-        let file = PluginFile::of_module(&wat::parse_str(TWO_FACED).unwrap(), &manifest);
-        load(&cluster, 0, &write_file(&cluster, "two-faced", &file), &["--name", "probe"]).json();
-        for words in [&["shadow", "probe"][..], &["activate", "probe", "--force"]] {
-            ask(&cluster.members[0], words).json();
-            // Each put has a connection of its own, so every thread of the member serves some of them.
-            let bad: Vec<_> = (0..4).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
-            let good = async {
-                for _ in 0..100 {
-                    let begun = now();
-                    put(&cluster, 0, "/good/k", "v").await.unwrap();
-                    longest = longest.max(now() - begun);
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-            };
-            tokio::select! {
-                () = good => {}
-                _ = async { futures::future::join_all(bad).await; std::future::pending::<()>().await } => {}
+async fn a_plugin_that_starts_slowly_later_holds_up_nobody_else() {
+    let mut longest = Duration::ZERO;
+    let cluster = Cluster::started(&Subject::kuorum().with_low_priority(), 1, &[]).await;
+    let mut manifest = manifest("closed");
+    manifest["admission"]["match"][0]["prefix"] = json!("/bad/");
+    let file = PluginFile::of_module(&wat::parse_str(TWO_FACED).unwrap(), &manifest);
+    load(&cluster, 0, &write_file(&cluster, "two-faced", &file), &["--name", "probe"]).json();
+    for words in [&["shadow", "probe"][..], &["activate", "probe", "--force"]] {
+        ask(&cluster.members[0], words).json();
+        // Each put has a connection of its own, so every thread of the member serves some of them.
+        let bad: Vec<_> = (0..4).map(|_| put(&cluster, 0, "/bad/k", "v")).collect();
+        let good = async {
+            for _ in 0..100 {
+                let begun = now();
+                put(&cluster, 0, "/good/k", "v").await.unwrap();
+                longest = longest.max(now() - begun);
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
+        };
+        tokio::select! {
+            () = good => {}
+            _ = async { futures::future::join_all(bad).await; std::future::pending::<()>().await } => {}
         }
-        ask(&cluster.members[0], &["off", "probe"]).json();
-        longest
-    }));
+    }
+    ask(&cluster.members[0], &["off", "probe"]).json();
+    latency::check("a put beside instances that start slowly", longest, Duration::from_secs(1));
 }
 
 /// Compiled code that is corrupt on disk is recompiled, and the member logs that.

@@ -18,6 +18,8 @@ pub(crate) enum Scope {
     Unit,
     /// The tests that may draw from a seed.
     Random,
+    /// The tests that have a bound on a latency.
+    Latency,
     /// Every test.
     All,
 }
@@ -30,6 +32,7 @@ pub(crate) struct Groups {
     fresh_seeds: Vec<String>,
     long: Vec<String>,
     alone: Vec<String>,
+    latency: Vec<String>,
 }
 
 pub(crate) struct Queues {
@@ -51,7 +54,7 @@ impl Groups {
     }
 
     pub(crate) fn select(&self, known: &[Test], scope: Scope, filters: &[String]) -> Result<Queues> {
-        for group in [&self.small_limits, &self.fresh_seeds, &self.long, &self.alone] {
+        for group in [&self.small_limits, &self.fresh_seeds, &self.long, &self.alone, &self.latency] {
             require_matches(known, group)?;
         }
         let repeated = known.iter().filter(|test| matches(test, &self.small_limits));
@@ -74,6 +77,7 @@ impl Groups {
             Scope::BlackBox => test.is_black_box(),
             Scope::Unit => !test.is_black_box(),
             Scope::Random => test.is_black_box() || !is_quick || matches(test, &self.fresh_seeds),
+            Scope::Latency => matches(test, &self.latency),
             Scope::All => true,
         }
     }

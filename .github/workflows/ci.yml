@@ -1,0 +1,23 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      # The tests mount small disks in user namespaces, which Ubuntu forbids by default.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      # A newer Clippy has new warnings, so this is the rust-version of Cargo.toml.
+      - run: rustup toolchain install 1.95.0 --profile default --no-self-update && rustup default 1.95.0
+      - run: .ci/run

@@ -108,7 +108,7 @@ async fn quorum() {
     site.cluster.members[1..].iter_mut().for_each(|member| member.kill());
     let problem = site.sees(&["no-quorum", "member-unreachable"]).await;
     let printed = site.follows(&problem);
-    assert!(printed.contains("takes no connection") && !printed.contains("replace"), "{printed}");
+    assert!(printed.contains("cannot connect to") && !printed.contains("replace"), "{printed}");
     site.run("kuorum top && kuorum plugin list && kuorum quota show && kuorum upgrade status");
     site.cluster.members[1..].iter_mut().for_each(|member| member.start());
     let events = &site.recovers().await["events"];

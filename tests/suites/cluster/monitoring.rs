@@ -267,7 +267,7 @@ async fn without_a_quorum_a_user_with_a_password_is_told_so() {
         let printed = run_with(&[("KUORUM_USER", "root:secret")], &[command, &endpoints]);
         let said = printed.out + &printed.err;
         assert!(
-            printed.code == 1 && said.contains("is up, but has no leader") && said.contains("takes no connection"),
+            printed.code == 1 && said.contains("is up, but has no leader") && said.contains("cannot connect to"),
             "{said}"
         );
     }

@@ -26,7 +26,7 @@ fn mistakes_are_told_in_a_line_each() {
     }
     let nobody = format!("127.0.0.1:{}", free_ports().0);
     let unanswered = plugin(&["list", "--endpoints", &nobody]);
-    assert!(unanswered.refusal().contains("takes no connection"), "{unanswered:?}");
+    assert!(unanswered.refusal().contains("cannot connect to"), "{unanswered:?}");
     let no_file = plugin(&["load", "/nowhere/x.wasm", "--endpoints", &nobody]);
     assert_eq!(no_file.code, 1, "{no_file:?}");
 }
@@ -201,7 +201,7 @@ async fn a_connection_that_breaks_is_told_as_one() {
         .stderr(std::process::Stdio::piped())
         .spawn()
         .unwrap();
-    // If the command has not connected yet, it says that the member takes no connection, which is as true.
+    // If the command has not connected yet, it says that it cannot connect, which is as true.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     cluster.members[0].kill();
     let output = tail.wait_with_output().unwrap();

@@ -67,7 +67,7 @@ async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
             Some(&other),
             Some(own(Holder::Client)),
             false,
-            "it refuses this member's",
+            "it refuses our certificate",
         ),
     ];
     for subject in [Subject::kuorum(), Subject::etcd()] {

@@ -2,10 +2,13 @@
 
 use std::fmt;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use kuorum_config::SecurityConfig;
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
+use kuorum_net::tls::TlsCredentials;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_proto::kuorum::v1::{IdentityRequest, IdentityResponse, PluginListRequest};
@@ -15,8 +18,9 @@ use tonic::{Code, Request, Response, Status};
 
 use super::login::Login;
 use super::output;
+use super::probe::{self, Answer};
 use super::race::{Candidate, race};
-use super::tls::{CONNECT_TIMEOUT, ClientTls, certificate_hint};
+use super::tls::{CONNECT_TIMEOUT, ClientTls, with_tls_advice};
 
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,6 +29,9 @@ const TOKEN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a call that needs a quorum runs before the member is asked whether it has one, and how often it is asked
 /// then.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the first call of a connection is awaited. A TLS mistake shows within a round trip, and a busy member must
+/// not hold up the command's own call.
+const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Client = PluginsClient<AuthChannel>;
 
@@ -78,6 +85,8 @@ pub struct MemberConnection {
     pub endpoint: String,
     pub timeout: Duration,
     login: Login,
+    /// The TLS settings of the connection, or `None` without TLS.
+    tls: Option<Arc<SecurityConfig>>,
 }
 
 impl MemberConnection {
@@ -88,7 +97,10 @@ impl MemberConnection {
         }
         let attempt = async |endpoint: &str| {
             let connection = Self::connect(members, endpoint).await?;
-            connection.serves().await.map(|serves| (connection, serves))
+            match connection.in_time(connection.ask_if_serving()).await? {
+                Ok(serves) => Ok((connection, serves)),
+                Err(_) => Err(explain_closed(members, endpoint).await),
+            }
         };
         let mut endpoints = members.endpoints.clone();
         loop {
@@ -104,9 +116,22 @@ impl MemberConnection {
         }
     }
 
+    /// Connects to one member, and logs in.
     pub async fn to(members: &ClusterEndpoints, endpoint: &str) -> Result<Self> {
         let mut connection = Self::connect(members, endpoint).await?;
-        connection.log_in().await.map(|()| connection)
+
+        // Most TLS mistakes show only at the first call: a TLS port closes a plain connection, and a TLS 1.3 server
+        // refuses a certificate after the handshake. So the first call is one that changes nothing.
+        let mut monitor = MonitorClient::new(connection.channel.clone());
+        let response = tokio::time::timeout(FIRST_CALL_TIMEOUT, monitor.identity(IdentityRequest::default())).await;
+        if let Ok(Err(status)) = response
+            && is_transport_error(&status)
+        {
+            return Err(explain_closed(members, endpoint).await);
+        }
+
+        connection.log_in().await?;
+        Ok(connection)
     }
 
     /// Connects without a login.
@@ -115,9 +140,11 @@ impl MemberConnection {
             let member = member.connect_timeout(CONNECT_TIMEOUT);
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
-        let channel = kuorum_net::channel::connect(endpoint, &members.access.tls, settings).await?;
+        let channel = kuorum_net::channel::connect(endpoint, &members.access.tls, settings).await;
+        let channel = channel.map_err(|error| with_tls_advice(error, endpoint))?;
+        let tls = endpoint.starts_with("https://").then(|| Arc::new(members.access.tls.clone()));
         let connection = Self::with_token(channel, TokenInterceptor::default(), endpoint.to_owned(), members.timeout);
-        Ok(Self { login: members.login.clone(), ..connection })
+        Ok(Self { login: members.login.clone(), tls, ..connection })
     }
 
     /// Connects a member to itself. Authentication must be off.
@@ -129,7 +156,7 @@ impl MemberConnection {
     fn with_token(channel: Channel, token: TokenInterceptor, endpoint: String, timeout: Duration) -> Self {
         let service = AuthChannel::new(channel.clone(), token.clone());
         let client = PluginsClient::new(service.clone()).max_decoding_message_size(usize::MAX);
-        Self { client, service, channel, token, endpoint, timeout, login: Login::Anonymous }
+        Self { client, service, channel, token, endpoint, timeout, login: Login::Anonymous, tls: None }
     }
 
     /// Logs in, if the command has a user. Fails with [`NoLogin`] without a quorum.
@@ -147,7 +174,7 @@ impl MemberConnection {
             },
         };
         let connection = Self::with_token(self.channel.clone(), token, self.endpoint.clone(), self.timeout);
-        *self = Self { login: self.login.clone(), ..connection };
+        *self = Self { login: self.login.clone(), tls: self.tls.clone(), ..connection };
         Ok(())
     }
 
@@ -168,17 +195,21 @@ impl MemberConnection {
         tasks
     }
 
-    /// Whether the member serves linearizable reads. Fails if it does not respond: a paused process still accepts
-    /// connections.
+    /// Returns true if the member serves linearizable reads. Fails if the member does not respond: a paused process
+    /// still accepts connections.
     pub async fn serves(&self) -> Result<bool> {
+        let serves = self.in_time(self.ask_if_serving()).await?;
+        serves.map_err(|_| anyhow!("the connection to {} broke", self.endpoint))
+    }
+
+    /// Asks the member whether it serves linearizable reads. Fails only if the connection breaks.
+    async fn ask_if_serving(&self) -> Result<bool, Status> {
         let mut request = Request::new(IdentityRequest { checks_reads: true });
         // An older build does not try the read, but obeys this.
         request.metadata_mut().insert("hasleader", tonic::metadata::AsciiMetadataValue::from_static("true"));
-        match self.in_time(MonitorClient::new(self.channel.clone()).identity(request)).await? {
+        match MonitorClient::new(self.channel.clone()).identity(request).await {
             Ok(identity) => Ok(!identity.get_ref().is_stalled && !identity.get_ref().refuses_calls),
-            Err(status) if is_transport_error(&status) => {
-                Err(anyhow!("the connection to {} broke{}", self.endpoint, certificate_hint(&self.endpoint)))
-            }
+            Err(status) if is_transport_error(&status) => Err(status),
             Err(status) => Ok(!matches!(status.code(), Code::Unavailable | Code::Unimplemented)),
         }
     }
@@ -254,19 +285,52 @@ impl MemberConnection {
         Ok(())
     }
 
-    /// The error of a call, with the member's message if there is one.
+    /// Returns the error of a failed call: the member's message if there is one, and the next step.
     pub fn error_of(&self, status: &Status) -> anyhow::Error {
         if is_transport_error(status) {
-            let endpoint = &self.endpoint;
-            let hint = certificate_hint(&self.endpoint);
-            anyhow!(
-                "the connection to {endpoint} broke before all of the answer came; what was asked may have been \
-                 done{hint}"
-            )
-        } else {
-            status_error(status)
+            return anyhow!(
+                "the connection to {} broke before the response arrived; the request may have been done, so check \
+                 before you repeat it",
+                self.endpoint
+            );
+        }
+
+        let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
+        match status.code() {
+            Code::Unimplemented
+                if message.starts_with("unknown method ") || message.starts_with("unknown service ") =>
+            {
+                anyhow!(
+                    "the member runs an older release without this call ({message}): upgrade it, or name another \
+                     member with --endpoints"
+                )
+            }
+            _ if !message.is_empty() => anyhow!("{message}{}", advice(message, || self.certificate_user())),
+            Code::Unimplemented => anyhow!("the member does not support plugins"),
+            code => anyhow!("{code}"),
         }
     }
+
+    /// Returns the common name of the client certificate, which the member takes as the user. Returns `None` after a
+    /// login with a password, or without a certificate.
+    fn certificate_user(&self) -> Option<String> {
+        if self.token.has_token() {
+            return None;
+        }
+        TlsCredentials::load(self.tls.as_ref()?).ok()?.client_common_name()
+    }
+}
+
+/// Returns the error for a connection that broke before its first response. Probes the member to learn whether TLS is
+/// the cause.
+async fn explain_closed(members: &ClusterEndpoints, endpoint: &str) -> anyhow::Error {
+    if let Answer::TlsFailed(reason) = probe::ask_one(members, endpoint).await {
+        return anyhow!(reason);
+    }
+    anyhow!(
+        "cannot connect to {endpoint}: the server closed the connection; check that this is the client URL of a \
+         running member, and --cacert, --cert and --key if it uses TLS"
+    )
 }
 
 /// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
@@ -285,32 +349,59 @@ pub fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-fn status_error(status: &Status) -> anyhow::Error {
-    let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
-    match status.code() {
-        Code::Unimplemented if message.starts_with("unknown method ") || message.starts_with("unknown service ") => {
-            anyhow!(
-                "the member is of an older release, and lacks this call ({message}): upgrade it, or name another with \
-                 --endpoints"
-            )
-        }
-        _ if !message.is_empty() => anyhow!("{message}{}", advice(message)),
-        Code::Unimplemented => anyhow!("the member does not support plugins"),
-        code => anyhow!("{code}"),
+/// Returns the text to append to one of etcd's errors that names no next step. It is empty for other errors.
+fn advice(message: &str, certificate_user: impl FnOnce() -> Option<String>) -> String {
+    const LOG_IN: &str = "set KUORUM_USER to NAME:PASSWORD, or pass --user";
+    const CHANGE_USER: &str = "set KUORUM_USER to a user who has the permission, such as root, or pass --user";
+
+    match message.trim_start_matches("etcdserver: ") {
+        "user name is empty" => format!(": authentication is on, so {LOG_IN}"),
+        "user name not found" => match certificate_user() {
+            Some(name) => format!(": the client certificate's name {name:?} is not a user; {LOG_IN}"),
+            None => format!(": {LOG_IN}"),
+        },
+        "permission denied" => match certificate_user() {
+            Some(name) => format!(": the client certificate's name is {name:?}; {CHANGE_USER}"),
+            None => format!(": {CHANGE_USER}"),
+        },
+        "rpc not supported for learner" => ": name a voter with --endpoints".to_owned(),
+        "no leader" | "request timed out" => ": this command needs a quorum; see kuorum status".to_owned(),
+        _ => String::new(),
     }
 }
 
-/// The remedy for those of etcd's errors that do not name one.
-fn advice(message: &str) -> &'static str {
-    match message.trim_start_matches("etcdserver: ") {
-        "user name is empty" => ": authentication is on, so set KUORUM_USER to NAME:PASSWORD, or pass --user",
-        "user name not found" => {
-            ": authentication is on, and no user has the name of the client certificate, so set KUORUM_USER to \
-             NAME:PASSWORD, or pass --user"
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+    use crate::block_on;
+
+    #[test]
+    fn an_auth_error_names_the_client_certificate() {
+        for message in ["etcdserver: user name not found", "etcdserver: permission denied"] {
+            let text = advice(message, || Some("client".to_owned()));
+            assert!(text.contains("\"client\"") && text.contains("KUORUM_USER") && text.contains("--user"), "{text}");
+            assert!(!advice(message, || None).contains("certificate"));
         }
-        "permission denied" => ": set KUORUM_USER to a user who has the right, such as root, or pass --user",
-        "rpc not supported for learner" => ": name a voter with --endpoints",
-        "no leader" | "request timed out" => ": this needs a quorum; see kuorum status",
-        _ => "",
+    }
+
+    #[test]
+    fn a_server_that_closes_at_once_is_reported_before_any_request() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for socket in listener.incoming() {
+                std::io::Read::read(&mut socket.unwrap(), &mut [0; 16]).ok();
+            }
+        });
+
+        for endpoints in [vec![url.clone()], vec![url.clone(), url.clone()]] {
+            let access = ClientTls { tls: SecurityConfig::default(), uses_tls: false };
+            let timeout = Duration::from_secs(60);
+            let members = ClusterEndpoints { endpoints, access, login: Login::Anonymous, timeout };
+            let error = block_on(MemberConnection::open(&members)).err().unwrap().to_string();
+            assert!(error.starts_with(&format!("cannot connect to {url}: ")) && error.contains("--cacert"), "{error}");
+        }
     }
 }

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::connection::ClusterEndpoints;
+use super::tls::CHECK_TLS_FLAGS;
 
 /// A member may need a second to find that its leader has no quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,9 +115,7 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Answer {
 async fn tls_failure(members: &ClusterEndpoints, url: &str, error: &anyhow::Error) -> Option<String> {
     let Some(address) = url.strip_prefix("http://") else {
         let reason = tls::failure_in(error)?;
-        return Some(format!(
-            "{url} takes no connection: {reason}; check the member's certificate, and --cacert, --cert and --key"
-        ));
+        return Some(format!("cannot connect to {url}: {reason}; {CHECK_TLS_FLAGS}"));
     };
     let serves_tls = match send(members, &format!("https://{address}")).await {
         Ok(_) => true,

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use kuorum_base::url_secrets::has_user;
 use kuorum_config::SecurityConfig;
+use kuorum_net::channel::{ConnectError, ConnectErrorKind};
 
 /// How long each endpoint may take to accept a connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The advice after a failed TLS handshake.
+pub(crate) const CHECK_TLS_FLAGS: &str = "check the member's certificate, and --cacert, --cert and --key";
 
 pub struct ClientTls {
     pub tls: SecurityConfig,
@@ -27,13 +32,12 @@ impl ClientTls {
     }
 }
 
-/// A hint for the error of a broken connection. In TLS 1.3 a server refuses a certificate only after the handshake.
-pub(crate) fn certificate_hint(url: &str) -> &'static str {
-    if url.starts_with("https://") {
-        return ". Or the member has refused the client certificate (--cert, --key): its log says why";
+/// Adds the next step to an error of [`kuorum_net::channel::connect`], if TLS may be its cause.
+pub(crate) fn with_tls_advice(error: anyhow::Error, url: &str) -> anyhow::Error {
+    let Some(address) = url.strip_prefix("https://") else { return error };
+    match error.downcast_ref::<ConnectError>().map(|error| error.kind) {
+        Some(ConnectErrorKind::Tls) => anyhow!("{error}; {CHECK_TLS_FLAGS}"),
+        Some(ConnectErrorKind::Closed) => anyhow!("{error}; if the member does not use TLS, call http://{address}"),
+        Some(ConnectErrorKind::Refused | ConnectErrorKind::Other) | None => error,
     }
-    if url.starts_with("http://") {
-        return ". Or the member serves only TLS: pass --cacert, --cert and --key";
-    }
-    ""
 }

@@ -1,6 +1,7 @@
 //! gRPC client connections to servers of etcd's API. The CLI uses them, and so does a member that calls a discovery
 //! service.
 
+use std::fmt;
 use std::future::ready;
 use std::io::{Error, ErrorKind};
 
@@ -23,7 +24,49 @@ use tower::service_fn;
 
 use crate::tls::{self, TlsCredentials};
 
-/// Connects to the server at a URL, with TLS if the URL begins with `https://`.
+/// A failed attempt to connect to a server.
+#[derive(Debug)]
+pub struct ConnectError {
+    url: String,
+    pub kind: ConnectErrorKind,
+    /// This is not the error's `source`, because tonic's error chain repeats the root cause.
+    cause: anyhow::Error,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ConnectErrorKind {
+    /// Nothing listens at the address.
+    Refused,
+    /// The server accepted the connection, and closed it during the handshake.
+    Closed,
+    /// The TLS handshake failed.
+    Tls,
+    Other,
+}
+
+impl ConnectError {
+    fn new(url: &str, error: tonic::transport::Error) -> Self {
+        let cause = anyhow::Error::new(error);
+        let kind = match cause.root_cause().downcast_ref::<Error>().map(Error::kind) {
+            Some(ErrorKind::ConnectionRefused) => ConnectErrorKind::Refused,
+            Some(ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof) => ConnectErrorKind::Closed,
+            Some(ErrorKind::InvalidData) => ConnectErrorKind::Tls,
+            _ => ConnectErrorKind::Other,
+        };
+        Self { url: url.to_owned(), kind, cause }
+    }
+}
+
+impl fmt::Display for ConnectError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot connect to {}: {}", self.url, self.cause.root_cause())
+    }
+}
+
+impl std::error::Error for ConnectError {}
+
+/// Connects to the server at a URL, with TLS if the URL begins with `https://`. The error is a [`ConnectError`], unless
+/// the URL or a TLS file is invalid.
 pub async fn connect(
     url: &str,
     tls_config: &SecurityConfig,
@@ -38,20 +81,12 @@ pub async fn connect(
         }
         _ => endpoint.connect().await,
     };
-    channel.map_err(|error| {
-        // tonic's error chain repeats the root cause.
-        let error = anyhow::Error::new(error);
-        let text = format!("{url} takes no connection: {}", error.root_cause());
-        match error.root_cause().downcast_ref::<Error>().map(Error::kind) {
-            Some(kind @ ErrorKind::ConnectionRefused) => Error::new(kind, text).into(),
-            _ => anyhow!(text),
-        }
-    })
+    channel.map_err(|error| ConnectError::new(url, error).into())
 }
 
-/// Whether [`connect`] has failed because nothing listens at the address.
+/// Returns true if [`connect`] failed because nothing listens at the address.
 pub fn is_refused(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Error>().is_some_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    error.downcast_ref::<ConnectError>().is_some_and(|error| error.kind == ConnectErrorKind::Refused)
 }
 
 /// A channel over a connected, nonblocking socket. It does not reconnect.

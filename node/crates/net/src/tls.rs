@@ -169,6 +169,12 @@ impl TlsCredentials {
         }
     }
 
+    /// Returns the common name of the certificate for outgoing connections, or `None` without such a certificate.
+    pub fn client_common_name(&self) -> Option<String> {
+        let loaded = self.0.loaded.read();
+        Some(loaded.client_identity.as_ref()?.leaf.subject.common_name.clone())
+    }
+
     /// The certificates whose expiry would break new connections, each with its role and file. A generated one has no
     /// file.
     pub fn in_use(&self) -> Vec<(&'static str, Option<&Path>, Certificate)> {

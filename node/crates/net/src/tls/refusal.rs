@@ -102,7 +102,7 @@ fn message(error: &Error) -> String {
     match error {
         Error::NoCertificatesPresented => "it presents no certificate, but one is required".to_owned(),
         Error::AlertReceived(alert) => {
-            format!("it refuses this member's certificate or settings: {}", alert_message(*alert))
+            format!("it refuses our certificate or TLS settings: {}", alert_message(*alert))
         }
         Error::InvalidCertificate(CertificateError::Other(refusal)) => refusal.to_string(),
         Error::InvalidCertificate(reason) => format!("its certificate is refused: {}", variant_words(reason)),

@@ -112,7 +112,10 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
         BackupCommand::AcceptHistory { output, member } => {
             let request = BackupTakeRequest { accept_history: true, ..BackupTakeRequest::default() };
             let taken = backups::take(&member.resolve()?, request)?;
-            ensure!(taken.is_history_accepted, "this member's build can't accept a history: name an upgraded member");
+            ensure!(
+                taken.response.is_history_accepted,
+                "this member's build can't accept a history: name an upgraded member"
+            );
             show::taken(taken, output.format);
         }
         BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {

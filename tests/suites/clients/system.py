@@ -98,7 +98,7 @@ def verified_backup(guest: Guest) -> str:
 
 
 def back_up(guest: Guest) -> None:
-    (taken,) = re.findall(r"\w+-r\d+-full", guest.run("kuorum backup now --full"))
+    (taken,) = re.findall(r'"id":"(\w+-r\d+-full)"', guest.run("kuorum backup now --full --output json"))
     wait_for("the member verifies its full backup", lambda: verified_backup(guest) >= taken, WAIT_SECONDS_MAX)
 
 

@@ -27,7 +27,7 @@ fn problem(member: &Member, code: &str) -> Option<Value> {
 /// Has a member whose history was undone write a little and back up. All commands must then agree on that backup.
 async fn check_new_history(target: &Target, member: &Member) {
     let revision = put(member, "new").await;
-    assert!(now(member, &[]).starts_with(&format!("Backed up to revision {revision} ")), "{}", member.log_tail());
+    assert!(now(member, &[]).starts_with(&format!("Backed up revision {revision} ")), "{}", member.log_tail());
     let all = target.list();
     let own = list(member);
     let all = all["backups"].as_array().unwrap();
@@ -82,7 +82,7 @@ async fn a_forced_member_begins_a_new_history_even_if_it_has_all_entries() {
     }
     survivor.restart().await;
     put(survivor, "later").await;
-    assert!(now(survivor, &[]).contains("-increment"), "{}", survivor.log_tail());
+    assert!(now(survivor, &[]).contains("(incremental, "), "{}", survivor.log_tail());
     assert_eq!(target.value(&[]).await, "later");
 }
 

@@ -274,7 +274,7 @@ async fn a_gap_is_filled_from_the_wal_or_else_reported() {
     let mut member = target.member().await;
     let [_, lost] = lose_the_end_of_the_spool(&mut member).await;
     member.restart().await;
-    assert!(now(&member, &[]).contains("-increment"), "{}", member.log_tail());
+    assert!(now(&member, &[]).contains("(incremental, "), "{}", member.log_tail());
     assert_eq!(target.value(&["--revision", &lost]).await, "lost");
     assert!(has_metric(&member, "kuorum_backup_gaps_total 0"));
 

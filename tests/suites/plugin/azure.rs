@@ -61,10 +61,10 @@ fn a_lost_cluster_comes_back_from_azurite_and_from_a_copy() {
         let now = ["now", "--timeout=10m", "--endpoints", &cluster.members[0].endpoint()];
         let mut printed = String::new();
         for (current, said) in [
-            (&valid, "Backed up to revision"),
+            (&valid, "Backed up revision"),
             (&expired, "expired at 2001-02-03T00:00:00Z; put a new one there"),
             (&read_only, "with the permissions rwdl"),
-            (&valid, "Backed up to revision"),
+            (&valid, "Backed up revision"),
         ] {
             write_private(&token, current);
             put(&cluster, 0, "last", said).await.unwrap();

@@ -84,7 +84,7 @@ async fn a_lost_cluster_comes_back_from_a_bucket() {
     kuorum(&["backup", "now", "--endpoints", &endpoint]);
     put(&cluster, 0, "third", "3").await.unwrap();
     let taken = kuorum(&["backup", "now", "--endpoints", &endpoint]).out;
-    assert!(taken.starts_with("Backed up to revision 4 at backup-s3: "), "{taken}");
+    assert!(taken.starts_with("Backed up revision 4 to the plugin backup-s3 ("), "{taken}");
     drop(cluster);
 
     let copies = tempfile::tempdir().unwrap();
@@ -100,7 +100,7 @@ async fn a_lost_cluster_comes_back_from_a_bucket() {
     let of_plugin = [&known[..], &["--credentials-file", credentials]].concat();
     let component = component.to_str().unwrap();
     let listed = kuorum(&[&["backup", "list", component], &of_plugin[..]].concat()).out;
-    assert!(listed.contains("-full"), "{listed}");
+    assert!(listed.contains(" full "), "{listed}");
     assert_eq!(kuorum(&[&["backup", "verify", component], &of_plugin[..]].concat()).out, verified);
     let data_dir = format!("--data-dir={copies}/new.etcd");
     let words = ["snapshot", "restore", "--from", component, "--revision", "3", &data_dir, "-w", "json"];

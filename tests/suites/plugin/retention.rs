@@ -71,7 +71,7 @@ async fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
 
     // The commands read the plugin's layout without the plugin.
     assert!(
-        kuorum(&["backup", "list", path]).out.contains(&old)
+        kuorum(&["backup", "list", path, "--output=json"]).out.contains(&old)
             && kuorum(&["backup", "verify", path]).out.contains("revision")
     );
     let restored = cluster.members[taker].home().join("restored");

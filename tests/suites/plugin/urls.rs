@@ -173,7 +173,7 @@ async fn check_every_command(target: &Target<'_>) {
     member.client().put("k", "saved").await.unwrap();
     kuorum(&["backup", "now", "--endpoints", &member.endpoint()]);
     drop(member);
-    assert!(target.run(&["backup", "list", "URL"]).out.contains("-full"));
+    assert!(target.run(&["backup", "list", "URL"]).out.contains(" full "));
     target.run(&["backup", "verify", "URL"]);
     assert_eq!(target.run(&["keys", "get", "k", "--from", "URL"]).out.trim(), "k\nsaved");
     let home = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use kuorum_proto::etcdserverpb::MemberListRequest;
 use kuorum_proto::etcdserverpb::cluster_client::ClusterClient;
 use kuorum_proto::kuorum::v1::backups_client::BackupsClient;
 use kuorum_proto::kuorum::v1::{
-    BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse, CopyProgress,
+    BackupListRequest, BackupListResponse, BackupTakeRequest, BackupTakeResponse, BackupTarget, CopyProgress,
 };
 
 use crate::connection::{ClusterEndpoints, MemberConnection};
@@ -20,6 +20,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout for calls to the other members.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long [`take`] waits for the name of the target, which it needs only for the output.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub struct MemberBackupLists {
     /// The response of the member that the command has connected to.
     pub own: BackupListResponse,
@@ -27,29 +30,46 @@ pub struct MemberBackupLists {
     pub others: Vec<(String, Result<BackupListResponse>)>,
 }
 
-/// Has the member take a backup. Shows progress on standard error.
-pub fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<BackupTakeResponse> {
+/// The result of [`take`].
+pub struct TakenBackup {
+    pub response: BackupTakeResponse,
+    /// The member's backup target. `None` if the member did not report it in time.
+    pub target: Option<BackupTarget>,
+}
+
+/// Asks a member to take a backup, and waits until it is stored. Shows progress on standard error.
+pub fn take(members: &ClusterEndpoints, request: BackupTakeRequest) -> Result<TakenBackup> {
     block_on(async {
         let connection = MemberConnection::open(members).await?;
         let mut client = BackupsClient::new(connection.service.clone());
-        let taken = client.take(request);
-        tokio::pin!(taken);
+        let call = client.take(request);
+        tokio::pin!(call);
+
         let mut progress = TakeProgress::default();
-        let taken = loop {
+        let mut target = None;
+        let response = loop {
             tokio::select! {
-                taken = &mut taken => break taken.map_err(|status| connection.error_of(&status))?.into_inner(),
+                response = &mut call => break response.map_err(|status| connection.error_of(&status))?.into_inner(),
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {
                     if let Ok(listed) = list_at(&connection).await {
                         progress.show(&listed);
+                        target = listed.target;
                     }
                 }
             }
         };
-        if taken.backup.as_ref().is_some_and(|backup| backup.id.ends_with("-full")) {
-            // The member may have lacked entries. Listing makes the others see the gap, and fill it if they have them.
+
+        if response.backup.as_ref().is_some_and(|backup| backup.id.ends_with("-full")) {
+            // The member may have missed entries. Listing makes the others see the gap, and fill it if they have them.
             list_others(members, &connection).await;
         }
-        Ok(taken)
+        // The backup is stored, so a failure of this call must not fail the command.
+        if target.is_none()
+            && let Ok(Ok(listed)) = tokio::time::timeout(TARGET_TIMEOUT, list_at(&connection)).await
+        {
+            target = listed.target;
+        }
+        Ok(TakenBackup { response, target })
     })
 }
 

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use kuorum_backup::{BackupGap, BackupId, Inventory, InventoryItem, RestorableTail, describe_cluster};
 use kuorum_base::clock::date;
-use kuorum_client::backups::MemberBackupLists;
+use kuorum_client::backups::{MemberBackupLists, TakenBackup};
 use kuorum_client::output;
-use kuorum_proto::kuorum::v1::{Backup, BackupCluster, BackupListResponse, BackupTail, BackupTakeResponse};
+use kuorum_proto::kuorum::v1::{
+    Backup, BackupCluster, BackupListResponse, BackupTail, BackupTakeResponse, BackupTarget,
+};
 use kuorum_state::policy::backup::ExistingBackup;
 use serde_json::{Value, json};
 
@@ -143,7 +145,7 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
     }
     let items = || listed.iter().map(|(item, _)| item);
 
-    let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED", "ID"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["TAKEN", "KIND", "REVISION", "BYTES", "VERIFIED"].map(str::to_owned).to_vec()];
     rows.extend(items().map(|item| row(&item.backup)));
     // Most lists need none of these columns.
     if items().any(|item| item.is_encrypted == Some(true)) {
@@ -152,7 +154,12 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
     if clusters.len() > 1 {
         add_column(&mut rows, "CLUSTER", listed.iter().map(|(_, cluster)| cluster.map(hex)));
     }
-    if items().any(|item| item.fault.is_some()) {
+    let has_faults = items().any(|item| item.fault.is_some());
+    // No command takes an id. But the messages about faults name backups by their ids.
+    if has_faults || !inventory.found_corrupt().is_empty() {
+        add_column(&mut rows, "ID", items().map(|item| Some(item.backup.id.clone())));
+    }
+    if has_faults {
         add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items().map(problem));
     }
     output::table(rows);
@@ -239,10 +246,11 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
     inventory
 }
 
-pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
-    let BackupTakeResponse { backup, location, released, .. } = taken;
+/// Prints the result of `backup now`. Only JSON has the backup's id and the name of its object.
+pub(super) fn taken(TakenBackup { response, target }: TakenBackup, format: BackupFormat) {
+    let BackupTakeResponse { backup, location, released, .. } = response;
     if released > 0 {
-        output::say(&format!("The schedule deletes {released} backups that an earlier one has kept"));
+        output::say(&format!("The schedule deletes {released} backups that an earlier schedule kept"));
     }
     let backup = backup.unwrap_or_default();
     match format {
@@ -253,20 +261,35 @@ pub(super) fn taken(taken: BackupTakeResponse, format: BackupFormat) {
             "location": location,
             "released": released,
         })),
-        BackupFormat::Text => {
-            output::line(&format!("Backed up to revision {} at {location} ({} bytes)", backup.revision, backup.bytes));
-        }
+        BackupFormat::Text => output::line(&taken_text(&backup, target.as_ref())),
+    }
+}
+
+fn taken_text(backup: &Backup, target: Option<&BackupTarget>) -> String {
+    let destination = match target {
+        Some(target) if !target.directory.is_empty() => format!(" to {}", without_parameters(&target.directory)),
+        Some(target) if !target.plugin.is_empty() => format!(" to the plugin {}", target.plugin),
+        Some(_) | None => String::new(),
+    };
+    let kind = if kind(&backup.id) == "full" { "full" } else { "incremental" };
+    format!("Backed up revision {}{destination} ({kind}, {} bytes)", backup.revision, backup.bytes)
+}
+
+/// Removes the query from a URL. A path stays as it is.
+fn without_parameters(place: &str) -> &str {
+    match place.split_once('?') {
+        Some((url, _)) if url.contains("://") => url,
+        Some(_) | None => place,
     }
 }
 
 fn row(backup: &ExistingBackup) -> Vec<String> {
     vec![
         date::exact(backup.taken_ms),
-        kind(backup).to_owned(),
+        kind(&backup.id).to_owned(),
         backup.revision.to_string(),
         backup.bytes.to_string(),
         yes_or_no(backup.is_verified),
-        backup.id.clone(),
     ]
 }
 
@@ -279,7 +302,7 @@ fn item_json(item: &InventoryItem) -> Value {
     json!({
         "id": backup.id,
         "base": backup.base,
-        "kind": kind(backup),
+        "kind": kind(&backup.id),
         "taken": date::exact(backup.taken_ms),
         "revision": backup.revision,
         "bytes": backup.bytes,
@@ -304,6 +327,24 @@ fn problem(item: &InventoryItem) -> Option<String> {
     item.fault.as_ref().map(ToString::to_string)
 }
 
-fn kind(backup: &ExistingBackup) -> &'static str {
-    BackupId::parse(&backup.id).map_or("", |name| name.kind.as_str())
+fn kind(id: &str) -> &'static str {
+    BackupId::parse(id).map_or("", |name| name.kind.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_backup_is_shown_with_its_target_and_without_its_id() {
+        let backup = Backup { id: "20270101T221306468Z-r3-full".into(), revision: 3, bytes: 9, ..Backup::default() };
+        let text = |directory: &str, plugin: &str| {
+            let target = BackupTarget { directory: directory.into(), plugin: plugin.into(), ..BackupTarget::default() };
+            taken_text(&backup, Some(&target))
+        };
+        assert_eq!(text("s3://b/prod?region=x", "backup-to"), "Backed up revision 3 to s3://b/prod (full, 9 bytes)");
+        assert_eq!(text("/a?b", ""), "Backed up revision 3 to /a?b (full, 9 bytes)");
+        assert_eq!(text("", "backup-s3"), "Backed up revision 3 to the plugin backup-s3 (full, 9 bytes)");
+        assert_eq!(taken_text(&backup, None), "Backed up revision 3 (full, 9 bytes)");
+    }
 }

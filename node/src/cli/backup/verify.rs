@@ -7,7 +7,10 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use clap::Args;
 use kuorum_backup::restore_input::{RestoreInput, is_plugin};
-use kuorum_backup::{BackupPlace, BackupReader, CHILD_FLAG, FlagStyle, Inventory, RestorePoint, RestoreRequest};
+use kuorum_backup::{
+    BackupId, BackupPlace, BackupReader, CHILD_FLAG, FlagStyle, Inventory, RestorePoint, RestoreRequest,
+};
+use kuorum_base::clock::date;
 use kuorum_client::output;
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
@@ -237,7 +240,11 @@ impl Findings {
             output::line(&summary);
         }
         let outcome = if verdict.is_none() { "is intact" } else { "restores" };
-        output::line(&format!("Backup {id} {outcome}: {keys} keys, revision {revision}, HashKV {hash}"));
+        let name = match BackupId::parse(id) {
+            Some(parsed) => format!("of {}", date::exact(parsed.taken_ms)),
+            None => id.clone(),
+        };
+        output::line(&format!("Backup {name} {outcome}: {keys} keys, revision {revision}, HashKV {hash}"));
     }
 }
 

@@ -11,6 +11,7 @@ mod advice_tests;
 pub mod backup;
 mod check;
 mod console;
+mod help_layout;
 mod manual;
 pub mod member;
 mod mistyped;

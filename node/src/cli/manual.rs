@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::{Arg, ArgAction};
 use clap_complete::Shell;
 
-use super::syntax;
+use super::{help_layout, syntax};
 
 pub(super) fn completions(shell: Shell) -> String {
     // The generator panics on a write error, so it gets a buffer.
@@ -19,7 +19,7 @@ pub(super) fn completions(shell: Shell) -> String {
 /// Adds the list of commands and the place of the manual to the server's help, after its first paragraph.
 pub fn with_commands(help: &str) -> String {
     let (usage, flags) = help.split_once("\n\n").unwrap_or((help, ""));
-    let commands = kuorum_client::help::commands(&syntax::tree(), syntax::COMMANDS);
+    let commands = kuorum_client::help::commands(&syntax::tree(), help_layout::COMMANDS);
     let manual = "The manual begins at node/docs/README.md, in the source and in a package's share/doc/kuorum.";
     format!("{usage}\n{manual}\n\n{commands}\n{flags}")
 }

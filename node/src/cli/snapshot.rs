@@ -115,7 +115,7 @@ pub(super) struct RestoreArgs {
     /// backup-target plugin.
     #[arg(long, value_name = "URL")]
     restore_from: Vec<PathBuf>,
-    /// An older name of --restore-from. The flags below may leave out their `restore-` too.
+    /// An older name of --restore-from. The other flags may leave out their `restore-` too.
     #[arg(long, value_name = "URL")]
     from: Vec<PathBuf>,
     /// Point-in-time restore from backups: the store at revision N. Changes that create no revision, such as new users

@@ -10,49 +10,22 @@ use std::ffi::OsString;
 
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
 use kuorum_client::flag_values::configure_argument;
-use kuorum_client::help::{self, Group};
 use kuorum_client::usage::UsageError;
 
-use super::Cli;
+use super::{Cli, help_layout};
 
-const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
-
-/// The commands of a newcomer stand first. Rare ones and other forms stand last.
-pub(super) const COMMANDS: &[Group] = &[
-    ("See what goes on", &["status", "top", "console"]),
-    ("Protect the data", &["backup", "keys"]),
-    ("Change the cluster", &["plugin", "member", "quota", "upgrade"]),
-    ("Rarely needed", &["snapshot", "check", "version", "completions", "man", "help"]),
-];
-const BACKUP_COMMANDS: &[Group] =
-    &[("Every day", &["now", "list", "verify", "copy"]), ("Rarely needed", &["accept-history", "restore"])];
-const PLUGIN_COMMANDS: &[Group] = &[
-    ("Write a policy", &["new", "build", "builtins"]),
-    ("Try it without a cluster", &["test", "simulate"]),
-    ("Put it in force", &["load", "shadow", "activate", "configure", "apply"]),
-    ("Watch it", &["list", "inspect", "tail"]),
-    ("Take it back", &["rollback", "off", "remove"]),
-    ("Rarely needed", &["record", "replay", "push", "export", "sdk"]),
-];
-
+/// Builds the tree of all commands.
 pub(super) fn tree() -> Command {
-    configure(Cli::command(), "")
+    configure(Cli::command(), "kuorum")
 }
 
-fn configure(mut command: Command, parent: &str) -> Command {
-    let path = format!("{parent}{} ", command.get_name());
-    if command.has_subcommands() {
-        command = command.override_usage(format!("{path}COMMAND [ARGUMENTS]"));
-    }
-    let grouped = |groups| format!("{}\nOptions:\n{{options}}", help::commands(&command, groups));
-    let body = match path.as_str() {
-        "kuorum " => grouped(COMMANDS),
-        "kuorum backup " => grouped(BACKUP_COMMANDS),
-        "kuorum plugin " => grouped(PLUGIN_COMMANDS),
-        _ => "{all-args}".to_owned(),
-    };
-    let command = command.help_template(format!("{HELP_HEAD}{body}")).arg_required_else_help(false);
-    command.mut_args(configure_argument).mut_subcommands(|subcommand| configure(subcommand, &path))
+/// Applies Kuorum's rules to a command and its subcommands. `path` is its full name, such as `kuorum keys`.
+fn configure(command: Command, path: &str) -> Command {
+    let command = help_layout::apply(command, path).arg_required_else_help(false).mut_args(configure_argument);
+    command.mut_subcommands(|subcommand| {
+        let path = format!("{path} {}", subcommand.get_name());
+        configure(subcommand, &path)
+    })
 }
 
 /// Rewrites the arguments of the command `name` as `NAME SUBCOMMAND --flag=value... -- POSITIONAL...`, for clap.

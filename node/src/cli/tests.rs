@@ -55,6 +55,44 @@ fn the_help_of_the_server_lists_every_command_before_the_flags() {
     assert!(flags.contains("--backup-to") && opening.lines().count() <= 36, "{opening}");
 }
 
+/// Returns the help of a command, such as `keys restore`.
+fn help_of(command: &str) -> String {
+    parsed(&format!("{command} --help")).unwrap_err().downcast::<clap::Error>().unwrap().to_string()
+}
+
+#[test]
+fn the_common_options_come_before_the_headed_groups() {
+    for (command, parts) in [
+        (
+            "keys restore",
+            "Options:|--prefix|--time|--yes|Kubernetes:|--crd|Backup source:|--from|Connection:|--endpoints|\
+             Backup-target plugin|--config|Plugin limits:|--fuel",
+        ),
+        ("keys log", "Options:|--prefix|--since|--deletes|Backup source:|--from|Connection:|Plugin limits:"),
+        ("backup restore", "Options:|--restore-from|--data-dir|New cluster:|--name|Rarely needed:|--bump-revision"),
+        ("plugin load", "Options:|--name|--dry-run|--output|Grants:|--http|Connection:|Plugin limits:|--fuel"),
+    ] {
+        let help = help_of(command);
+        let mut lines = help.lines().map(str::trim);
+        for part in parts.split('|') {
+            assert!(lines.any(|line| line.starts_with(part)), "{part} is out of order in {help}");
+        }
+    }
+}
+
+#[test]
+fn no_command_shows_more_than_twelve_options_before_its_first_group() {
+    let tree = syntax::tree();
+    let mut commands = vec![&tree];
+    while let Some(command) = commands.pop() {
+        let options = command.get_arguments().filter(|argument| !argument.is_positional() && !argument.is_hide_set());
+        let common: Vec<_> = options.filter(|option| option.get_help_heading().is_none()).collect();
+        assert!(common.len() <= 12, "{command} needs groups in help_layout.rs");
+        assert!(common.iter().all(|option| option.get_long() != Some("fuel")), "{command}");
+        commands.extend(command.get_subcommands());
+    }
+}
+
 #[test]
 fn spellings_mean_the_same() {
     for (one, other) in [

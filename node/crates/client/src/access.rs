@@ -14,7 +14,7 @@ use crate::login::LoginFlags;
 use crate::tls::ClientTls;
 use crate::units::seconds;
 use crate::usage::{UsageError, redact};
-use crate::{block_on, output};
+use crate::{block_on, help, output};
 
 #[derive(Args, Debug)]
 pub struct TlsFlags {
@@ -72,7 +72,7 @@ pub fn endpoints(flag: Option<&str>) -> String {
 }
 
 #[derive(Args, Debug)]
-#[command(next_help_heading = "Connection")]
+#[command(next_help_heading = help::CONNECTION)]
 pub struct ClusterFlags {
     /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or
     /// 127.0.0.1:2379).

@@ -64,7 +64,7 @@ enum Cli {
     /// The members need no flag. The console uses the command's client certificate and user, and prints a link that
     /// works once.
     Console(Box<console::ConsoleArgs>),
-    /// Check whether a machine suits a member.
+    /// Check whether a machine is suitable for a member.
     #[command(subcommand)]
     Check(check::CheckCommand),
     /// Write, test and operate plugins.

@@ -26,12 +26,13 @@ const FAULTS_SHOWN: usize = 10;
 
 #[derive(Subcommand, Debug)]
 pub(super) enum BackupCommand {
-    /// Have a member take a backup. With authentication on, this needs root.
+    /// Take a backup now. With authentication on, this needs root.
     Now {
         /// Take a full backup, even if an incremental one would do.
         #[arg(long)]
         full: bool,
-        /// Have the member stop reporting that its target has lost backups, or has writes that the member lacks.
+        /// Accept that backups are missing from the target, or that the target has writes which the member does not
+        /// have. The member then stops reporting that.
         #[arg(long)]
         accept_loss: bool,
         /// Let the current backup schedule delete the backups that were kept under an earlier schedule. `backup list`
@@ -43,10 +44,10 @@ pub(super) enum BackupCommand {
         #[command(flatten)]
         member: ClusterFlags,
     },
-    /// Confirm that this newly founded cluster replaces the earlier cluster whose backups are in the same target.
+    /// Confirm that this new cluster replaces the earlier cluster whose backups are in the same target.
     ///
     /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore
-    /// takes the new one without asking. No backup is deleted. With authentication on, this needs root.
+    /// chooses the new cluster by default. No backup is deleted. With authentication on, this needs root.
     AcceptHistory {
         #[command(flatten)]
         output: OutputFlag,
@@ -114,12 +115,12 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
             let taken = backups::take(&member.resolve()?, request)?;
             ensure!(
                 taken.response.is_history_accepted,
-                "this member's build can't accept a history: name an upgraded member"
+                "this member runs a build without `backup accept-history`: name an upgraded member in --endpoints"
             );
             show::taken(taken, output.format);
         }
         BackupCommand::List { dir: None, plugin, .. } if plugin != PluginSetup::default() => {
-            bail!(UsageError("the flags of a backup-target plugin need its file as the argument".to_owned()));
+            bail!(UsageError("the flags of a backup-target plugin need its file as the URL argument".to_owned()));
         }
         BackupCommand::List { dir: None, output, member, .. } => {
             show::list_of_member(backups::list(&member.resolve()?)?, output.format);

@@ -71,7 +71,7 @@ pub(super) fn execute(ConsoleArgs { port, output, cluster }: ConsoleArgs) -> Res
         loop {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                    connections.push(proxy.serve(accepted.context("no connection can be accepted")?.0));
+                    connections.push(proxy.serve(accepted.context("the console can't accept a connection")?.0));
                 }
                 Some(()) = connections.next() => {}
             }
@@ -112,7 +112,7 @@ impl Proxy {
             return console::success(json!({ "session": self.secret }).to_string());
         }
         if !has(&self.secret) {
-            let text = "open the last link that `kuorum console` has printed; each link works once";
+            let text = "open the last link that `kuorum console` printed; each link works once";
             return console::refusal(Code::FailedPrecondition.into(), text);
         }
         let response = match console::method_named(&name) {

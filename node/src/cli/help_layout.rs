@@ -7,7 +7,7 @@ const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
 
 /// The commands that a new user needs come first.
 pub(super) const COMMANDS: &[Group] = &[
-    ("See what goes on", &["status", "top", "console"]),
+    ("Monitor the cluster", &["status", "top", "console"]),
     ("Protect the data", &["backup", "keys"]),
     ("Change the cluster", &["plugin", "member", "quota", "upgrade"]),
     ("Rarely needed", &["snapshot", "check", "version", "completions", "man", "help"]),
@@ -17,9 +17,9 @@ const BACKUP_COMMANDS: &[Group] =
 const PLUGIN_COMMANDS: &[Group] = &[
     ("Write a policy", &["new", "build", "builtins"]),
     ("Try it without a cluster", &["test", "simulate"]),
-    ("Put it in force", &["load", "shadow", "activate", "configure", "apply"]),
+    ("Deploy it", &["load", "shadow", "activate", "configure", "apply"]),
     ("Watch it", &["list", "inspect", "tail"]),
-    ("Take it back", &["rollback", "off", "remove"]),
+    ("Roll it back", &["rollback", "off", "remove"]),
     ("Rarely needed", &["record", "replay", "push", "export", "sdk"]),
 ];
 

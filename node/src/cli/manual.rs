@@ -20,7 +20,7 @@ pub(super) fn completions(shell: Shell) -> String {
 pub fn with_commands(help: &str) -> String {
     let (usage, flags) = help.split_once("\n\n").unwrap_or((help, ""));
     let commands = kuorum_client::help::commands(&syntax::tree(), help_layout::COMMANDS);
-    let manual = "The manual begins at node/docs/README.md, in the source and in a package's share/doc/kuorum.";
+    let manual = "The manual is node/docs/README.md, in the source tree or below a package's share/doc/kuorum.";
     format!("{usage}\n{manual}\n\n{commands}\n{flags}")
 }
 

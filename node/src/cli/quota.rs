@@ -95,7 +95,7 @@ fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyh
 
 fn quota_text(bytes: u64, is_set: bool) -> String {
     let size = if bytes == 0 { "off".to_owned() } else { size_text(bytes) };
-    let origin = if is_set { "set for all members" } else { "by the flag of the member that was asked" };
+    let origin = if is_set { "set for all members" } else { "from --quota-backend-bytes of the member that answered" };
     format!("the quota is {size}, {origin}")
 }
 
@@ -103,7 +103,10 @@ fn show(shown: &QuotaShowResponse) {
     let QuotaShowResponse { quota_bytes, is_set, members, prefixes, decision, .. } = shown;
     output::line(&quota_text(*quota_bytes, *is_set));
     if shown.is_inherited {
-        output::line("it was raised for data from etcd, which takes more space here; `kuorum quota reset` undoes that");
+        output::line(
+            "the quota was raised for data from etcd, which takes more space in Kuorum; `kuorum quota reset` undoes \
+             that",
+        );
     }
     output::headed_table(&["MEMBER", "DATABASE", "IN USE", "DISK FREE"], members.iter().map(row_of_member));
     // Members of an earlier release make no estimate.
@@ -124,7 +127,8 @@ fn show(shown: &QuotaShowResponse) {
     for member in &shown.full_members {
         if *member == kuorum_state::alarm::LOW_DISKS {
             output::line(
-                "the alarm NOSPACE is raised for low disks: all writes are refused until they have free space",
+                "the alarm NOSPACE is raised for low disk space: all writes are refused until the disks have free \
+                 space",
             );
             continue;
         }
@@ -135,9 +139,9 @@ fn show(shown: &QuotaShowResponse) {
     output::line(&match (shown.growth_bytes_per_s, shown.full_in_s) {
         (growth, Some(seconds)) => {
             let growth = size_text(growth.unsigned_abs());
-            format!("the data grows by {growth} a second; at this pace it is full in {}", time_text(seconds))
+            format!("the data grows by {growth} a second; at this rate the quota is full in {}", time_text(seconds))
         }
-        _ => "the data does not grow towards the quota".to_owned(),
+        _ => "the data is not growing towards the quota".to_owned(),
     });
 }
 

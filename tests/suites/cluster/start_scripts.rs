@@ -109,7 +109,7 @@ async fn a_placeholder_for_the_initial_cluster_is_refused_only_without_data() {
 
 #[tokio::test]
 async fn nothing_is_founded_restored_or_rebuilt_with_a_placeholder() {
-    const REASON: &str = r#"error setting up initial cluster: "n1" is not a name with a peer URL"#;
+    const REASON: &str = r#"error setting up initial cluster: "n1" is not NAME=PEER_URL"#;
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
     cluster.client(0).put("k", "v").await.unwrap();
     let snapshot = save_with_kuorum(&cluster.members[0]);

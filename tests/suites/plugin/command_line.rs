@@ -34,7 +34,7 @@ fn mistakes_are_told_in_a_line_each() {
 #[test]
 fn the_help_groups_the_commands_by_task() {
     let help = plugin(&["--help"]).out;
-    assert!(help.contains("\n Put it in force:\n  load ") && help.contains("\n Take it back:\n  rollback "), "{help}");
+    assert!(help.contains("\n Deploy it:\n  load ") && help.contains("\n Roll it back:\n  rollback "), "{help}");
 }
 
 #[tokio::test]

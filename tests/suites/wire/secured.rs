@@ -61,7 +61,7 @@ async fn clients_are_let_in_by_their_certificates_as_by_etcd() {
             "no trusted CA has signed its certificate",
         ),
         ("one that has expired", Some(&ours), Some(own(Holder::LateClient)), false, "its certificate has expired"),
-        ("one for servers", Some(&ours), Some(own(Holder::Server)), false, "is not made for clients"),
+        ("one for servers", Some(&ours), Some(own(Holder::Server)), false, "is not valid for clients"),
         (
             "a wrong authority for the member",
             Some(&other),

@@ -52,7 +52,7 @@ impl TlsFlags {
         let when_calling = match (file(&self.cert, "KUORUM_CERT"), file(&self.key, "KUORUM_KEY")) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some(CertificateFiles { certificate, key }),
-            _ => return Err(UsageError("--cert and --key go together".to_owned())),
+            _ => return Err(UsageError("--cert and --key go together: set both, or neither".to_owned())),
         };
         let authorities = file(&self.cacert, "KUORUM_CACERT");
         let believes_anyone = self.insecure_skip_tls_verify;
@@ -66,7 +66,7 @@ impl TlsFlags {
 pub fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
     if named.is_none() && std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(|value| !value.ends_with("127.0.0.1:2379")) {
-        output::say("warning: ETCDCTL_ENDPOINTS does not apply, so this goes to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
+        output::say("warning: kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
     }
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
 }
@@ -74,7 +74,7 @@ pub fn endpoints(flag: Option<&str>) -> String {
 #[derive(Args, Debug)]
 #[command(next_help_heading = help::CONNECTION)]
 pub struct ClusterFlags {
-    /// Members as host:port, comma-separated. The first that serves is used (default: KUORUM_ENDPOINTS, or
+    /// Members as host:port, comma-separated. The first that can serve is used (default: KUORUM_ENDPOINTS, or
     /// 127.0.0.1:2379).
     #[arg(long, value_name = "LIST")]
     endpoints: Option<String>,

@@ -90,8 +90,8 @@ impl TakeProgress {
         if self.shown.as_ref() != Some(&work) {
             self.bytes = None;
             match (copy.kind.as_str(), copy.total_bytes) {
-                ("verification", _) => output::say("waiting: the member verifies an earlier backup"),
-                ("full-backup", 0) => output::say("waiting: the member sorts its keys for a full backup"),
+                ("verification", _) => output::say("waiting: the member is verifying an earlier backup"),
+                ("full-backup", 0) => output::say("waiting: the member is sorting its keys for a full backup"),
                 ("read-back", total) => {
                     self.bytes = Some(Progress::new("waiting: reading back an earlier backup", total))
                 }
@@ -139,11 +139,12 @@ async fn list_others(
             let urls = members.usable(&other.client_ur_ls);
             let is_tls = |url: &str| url.starts_with("https://");
             let url = urls.iter().find(|url| is_tls(url) == is_tls(&connection.endpoint));
-            let url = url.ok_or_else(|| anyhow!("it has no client URL with the scheme of the endpoint"))?;
+            let url = url
+                .ok_or_else(|| anyhow!("none of its client URLs has the same scheme (http or https) as --endpoints"))?;
             list_at(&MemberConnection::to(members, url).await?).await
         };
         let response = tokio::time::timeout(OTHERS_TIMEOUT, call).await;
-        (other.name, response.unwrap_or_else(|_| Err(anyhow!("it does not answer in time"))))
+        (other.name, response.unwrap_or_else(|_| Err(anyhow!("no response within {} s", OTHERS_TIMEOUT.as_secs()))))
     });
     join_all(responses).await
 }

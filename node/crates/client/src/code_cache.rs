@@ -25,7 +25,7 @@ impl CodeCacheDir {
             Ok(dir) => Ok(Self::OfUser(dir)),
             Err(error) => {
                 say(&format!(
-                    "note: compiled code is not kept: {error:#}; set XDG_CACHE_HOME to a directory of your own"
+                    "note: compiled plugins are not cached: {error:#}; set XDG_CACHE_HOME to a directory of your own"
                 ));
                 ScratchDir::new().map(Self::Temporary)
             }

@@ -22,7 +22,7 @@ pub struct LoginFlags {
     /// KUORUM_USER, as NAME:PASSWORD).
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// The password of --user, whose name may then have a colon.
+    /// The password of --user. With this flag, the user's name may contain a colon.
     #[arg(long, requires = "user")]
     password: Option<String>,
     /// The answer to the prompt. A command may connect several times.

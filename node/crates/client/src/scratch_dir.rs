@@ -99,7 +99,7 @@ pub fn remove_all_and_exit(code: i32) -> ! {
     let temporary = TEMPORARY.lock();
     for root in temporary.iter() {
         if !(0..REMOVAL_ATTEMPTS_MAX).any(|_| remove(root, None).is_ok()) {
-            say(&format!("note: {} can't be removed; delete it", root.display()));
+            say(&format!("note: the temporary directory {} can't be removed; delete it by hand", root.display()));
         }
     }
     std::process::exit(code)
@@ -160,7 +160,11 @@ fn remove_abandoned(parent: &Path) {
             && !is_kept(&root)
             && let Err(error) = remove(&root, Some(lock))
         {
-            say(&format!("note: {} is left from an earlier command, and stays: {error}; delete it", root.display()));
+            say(&format!(
+                "note: the temporary directory {} of an earlier command can't be removed: {error}; delete it by \
+                 hand",
+                root.display()
+            ));
         }
     }
 }

@@ -71,7 +71,7 @@ pub fn warn_of_wildcard(origin: &str, prefix: &[u8]) {
         let text = String::from_utf8_lossy(prefix);
         let meant = text.split('*').next().unwrap_or_default();
         output::say(&format!(
-            "warning: {origin}: * is no wildcard in {text:?}; the prefix of all such keys is {meant:?}"
+            "warning: {origin}: * is not a wildcard in {text:?}; to match all such keys, use the prefix {meant:?}"
         ));
     }
 }

@@ -33,11 +33,11 @@ pub(super) fn audit(settings: &mut Settings) -> Result<Option<AuditConfig>> {
     let rules = settings.list("audit-rules").into_iter().filter(|rule| !rule.is_empty());
     let rules = rules.map(|text| rule(&text)).collect::<Result<Vec<_>, _>>()?;
     for prefix in rules.iter().filter_map(|rule| rule.prefix.clone()).filter(|prefix| prefix.contains('*')) {
-        settings.warn("* is no wildcard in a prefix of --audit-rules", vec![("prefix", prefix)]);
+        settings.warn("* is not a wildcard in a prefix of --audit-rules", vec![("prefix", prefix)]);
     }
     match settings.text("audit-log") {
         "" if rules.is_empty() => Ok(None),
-        "" => Err(refused("--audit-rules goes with --audit-log, which says where calls are logged")),
+        "" => Err(refused("--audit-rules needs --audit-log, which says where calls are logged")),
         "stdout" => Ok(Some(AuditConfig { file: None, rules })),
         file => Ok(Some(AuditConfig { file: Some(PathBuf::from(file)), rules })),
     }
@@ -55,12 +55,12 @@ fn rule(text: &str) -> Result<AuditRule> {
             "user" => rule.user = Some(value.to_owned()),
             "prefix" => rule.prefix = Some(value.to_owned()),
             "verdict" if matches!(value, "ok" | "refused") => rule.is_refused = Some(value == "refused"),
-            "verdict" => return Err(invalid("a verdict is ok or refused")),
+            "verdict" => return Err(invalid("the verdict must be ok or refused")),
             "one-in" => match value.parse() {
                 Ok(count) if count > 0 => rule.one_in = count,
-                _ => return Err(invalid("it has to be a number above 0")),
+                _ => return Err(invalid("one-in must be a number above 0")),
             },
-            _ => return Err(invalid("a condition begins with call=, user=, prefix=, verdict= or one-in=")),
+            _ => return Err(invalid("a condition must begin with call=, user=, prefix=, verdict= or one-in=")),
         }
     }
     Ok(rule)

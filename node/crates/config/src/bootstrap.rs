@@ -28,7 +28,7 @@ pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConf
         // etcd does not parse the list once it has data, and some start scripts pass a placeholder then.
         Err(reason) => {
             cluster.unfit = Some(format!(
-                "error setting up initial cluster: {reason}; to found, join or rebuild, a member needs \
+                "error setting up initial cluster: {reason}; to bootstrap, join or rebuild, a member needs \
                  --initial-cluster=NAME=PEER_URL,..."
             ));
             return;
@@ -57,7 +57,9 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
         return Err(refused("--auto-join does not work with discovery: list the members in --initial-cluster"));
     }
     if auto_join && config.member.follow_etcd.is_some() {
-        return Err(refused("--auto-join does not work with --follow-etcd: set it in its place after the takeover"));
+        return Err(refused(
+            "--auto-join does not work with --follow-etcd: replace --follow-etcd with --auto-join after the takeover",
+        ));
     }
     let (leader_priority, prioritized) = priorities(settings.text("leader-priority"), &config.member.name)?;
     // With --restore-from, the restore raises the revision.
@@ -82,7 +84,7 @@ pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {
 /// Reads a number, or a list of NAME=NUMBER. Returns the priority of this member, and the names in the list.
 fn priorities(text: &str, name: &str) -> Result<(u32, Vec<String>)> {
     let malformed = || {
-        let expected = "a whole number from 0 on, or NAME=NUMBER,... with each name once";
+        let expected = "a whole number of 0 or more, or NAME=NUMBER,... with each name once";
         refused(format!("--leader-priority {text:?}: expected {expected}, such as 10"))
     };
     if text.is_empty() {
@@ -160,7 +162,7 @@ fn parse(text: &str) -> anyhow::Result<BTreeMap<String, Vec<Url>>> {
     let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let named = pair.split_once('=').filter(|(_, url)| !url.trim().is_empty());
-        let (name, url) = named.ok_or_else(|| anyhow!("{pair:?} is not a name with a peer URL"))?;
+        let (name, url) = named.ok_or_else(|| anyhow!("{pair:?} is not NAME=PEER_URL"))?;
         cluster.entry(name.to_owned()).or_default().push(Url::read(url)?);
     }
     for urls in cluster.values_mut() {

@@ -77,12 +77,12 @@ pub(super) fn discovery(settings: &mut Settings) -> Result<Option<Discovery>> {
         ("", _) if !endpoints.is_empty() => registry(settings, &endpoints).map(Some),
         ("", "") => Ok(None),
         ("", _) if settings.from_file || settings.is_set("initial-cluster") => {
-            let reason = "it goes with --discovery-srv".to_owned();
+            let reason = "it needs --discovery-srv".to_owned();
             settings
                 .warn("flag has no effect", vec![("flag-name", "discovery-srv-name".to_owned()), ("reason", reason)]);
             Ok(None)
         }
-        ("", _) => Err(refused("--discovery-srv-name goes with --discovery-srv, which names the domain")),
+        ("", _) => Err(refused("--discovery-srv-name needs --discovery-srv, which names the domain")),
         _ => Ok(Some(Discovery::Dns(DnsConfig { domain: domain.to_owned(), service: service.to_owned() }))),
     }
 }
@@ -91,7 +91,7 @@ fn registry(settings: &Settings, endpoints: &[String]) -> Result<Discovery> {
     let when_calling = match (settings.path("discovery-cert"), settings.path("discovery-key")) {
         (None, None) => None,
         (Some(certificate), Some(key)) => Some(CertificateFiles { certificate, key }),
-        _ => return Err(refused("--discovery-cert and --discovery-key go together")),
+        _ => return Err(refused("--discovery-cert and --discovery-key go together: set both, or neither")),
     };
     let authorities = settings.path("discovery-cacert");
     let believes_anyone = settings.bool("discovery-insecure-skip-tls-verify");
@@ -127,6 +127,6 @@ fn user(settings: &Settings) -> Result<Option<(String, String)>> {
     };
     match pair {
         Some((name, password)) if !name.is_empty() => Ok(Some((name.to_owned(), password.to_owned()))),
-        _ => Err(refused("--discovery-user and --discovery-password go together")),
+        _ => Err(refused("--discovery-user and --discovery-password go together: set both, or neither")),
     }
 }

@@ -277,7 +277,8 @@ impl ConfigFileReader<'_> {
         if (!value.has_anchor || is_misspelt)
             && let Some(inner) = tls_keys(value).next()
         {
-            let cause = format!("{key:?} is no section, and {inner} in it would have no effect; write {TLS_SECTIONS}");
+            let cause =
+                format!("{key:?} is not a section, and {inner} in it would have no effect; write {TLS_SECTIONS}");
             return Err(self.refuse(value.line, &cause));
         }
         // Ignoring a skip flag makes a member stricter, so it is no error.

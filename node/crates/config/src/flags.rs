@@ -347,18 +347,19 @@ const CORRUPTION: &[Flag] = &[
 #[rustfmt::skip]
 const AUTO_JOIN: &[Flag] = &[
     works("auto-join", Bool, "false", "If this member has no usable data, it joins the other members of \
-        --initial-cluster as a learner, and then becomes a voter. It founds or restores a cluster only if all of them \
-        say that they have no data either. After SIGTERM, it keeps serving while the quorum needs it."),
+        --initial-cluster as a learner, and then becomes a voter. It bootstraps or restores a cluster only if all \
+        of them report that they have no data either. After SIGTERM, it keeps serving while the quorum needs it."),
     works("desired-members", Text, "", "With --auto-join, a file that lists the members that should stay, in the \
         format of --initial-cluster. The leader reads it every second. It removes a member that the file does not \
-        list, once that member is down or has been told to stop."),
+        list, once that member is down or is shutting down."),
 ];
 
 /// A cluster in more than one place.
 #[rustfmt::skip]
 const SITES: &[Flag] = &[
     works("standby", Bool, "false", "Keep this member a learner, as a copy in a second site. It joins a running \
-        cluster, and founds none. If the voters are lost, `kuorum status` on it prints the steps to fail over."),
+        cluster, and never bootstraps one. If the voters are lost, `kuorum status` on it prints the steps to fail \
+        over."),
     works("leader-priority", Text, "0", "Leadership moves to the healthy voter with the highest number. To give all \
         members the same flags, write NAME=NUMBER,... A member that is not named has 0."),
 ];
@@ -386,9 +387,9 @@ pub(super) const TAKEOVER: &[Flag] = &[
 const BACKUP: &[Flag] = &[
     works("backup-to", Text, "", "Where backups go: s3://BUCKET/PREFIX, azure://ACCOUNT/CONTAINER/PREFIX, \
         webdav://HOST/PATH, plugin://COMPONENT, or a directory. The credentials come from the environment. Give all \
-        members the same."),
-    works("backup-dir", Text, "", "Like --backup-to with a directory, but without its default of \
-        --backup-tail-interval."),
+        members the same value."),
+    works("backup-dir", Text, "", "Directory for backups. Unlike with --backup-to, --backup-tail-interval is 0 by \
+        default."),
     works("backup-recipients", Text, "", "Public age keys, comma separated. Backups are encrypted so that only the \
         holders of the secret keys can read them."),
     works("backup-full-interval", Duration, "24h0m0s", "Interval of full backups."),
@@ -403,8 +404,8 @@ const BACKUP: &[Flag] = &[
 /// Restore at the first start, which etcd leaves to etcdutl.
 #[rustfmt::skip]
 const RESTORE: &[Flag] = &[
-    works("restore-from", Text, "", "Backups to found a new cluster from, named as in --backup-to. It also takes a \
-        snapshot file, the data directory of a stopped etcd, or a backup-target plugin such as builtin:backup-s3. \
+    works("restore-from", Text, "", "Backups to bootstrap a new cluster from, named as in --backup-to. It also takes \
+        a snapshot file, the data directory of a stopped etcd, or a backup-target plugin such as builtin:backup-s3. \
         Ignored if this member already has data. Give each member the same source and --initial-cluster."),
     works("restore-settings", Text, "", "Policy file with the configuration and grants of a plugin that \
         --restore-from names without a URL. The default is the file of --initial-policies."),
@@ -436,8 +437,9 @@ const AUDIT: &[Flag] = &[
 
 #[rustfmt::skip]
 const PLUGINS: &[Flag] = &[
-    works("initial-policies", Text, "", "Policy file to apply once, when a new cluster is founded, before clients are \
-        served. Give every founder the same file. Ignored by a member that has data, joins, restores or takes over."),
+    works("initial-policies", Text, "", "Policy file to apply once, when a new cluster is bootstrapped, before \
+        clients are served. Give every initial member the same file. Ignored by a member that has data, joins, \
+        restores or takes over."),
     works("plugin-credentials", Text, "", "TOML file with the credentials that this member adds to plugins' requests. \
         Only its owner may have write access. Changes apply at once."),
     works("plugin-dirs", List, "", "Directories that plugins can be granted, as NAME=PATH, comma separated."),

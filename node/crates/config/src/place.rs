@@ -85,13 +85,13 @@ impl Place {
             "file" if location.starts_with('/') && query.is_empty() => {
                 return Ok(Self::Directory(decode(location)?.into()));
             }
-            "file" => return Err("a file:// URL has an absolute path and no query: write file:///PATH".to_owned()),
+            "file" => return Err("a file:// URL needs an absolute path and no query: write file:///PATH".to_owned()),
             "s3" => (s3(location)?, Some(S3_PARAMETERS)),
             "azure" => (azure(location)?, Some(AZURE_PARAMETERS)),
             "webdav" => (webdav("https", location)?, Some(WEBDAV_PARAMETERS)),
             "webdav+http" => (webdav("http", location)?, Some(WEBDAV_PARAMETERS)),
             "plugin" if !location.is_empty() => (Service::Plugin { component: decode(location)?.into() }, None),
-            _ => return Err(format!("{scheme}:// names no place of backups: {FORMS}")),
+            _ => return Err(format!("{scheme}:// is not a supported backup URL: {FORMS}")),
         };
         if let Some(known) = known
             && let Some(name) = parameters.keys().find(|name| !known.contains(&name.as_str()))
@@ -157,8 +157,8 @@ fn s3(location: &str) -> Result<Service, String> {
     let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
         return Err(
-            "s3:// is followed by the name of a bucket: write s3://BUCKET/PREFIX, and for a server other than \
-                    AWS add ?endpoint=https://HOST"
+            "s3:// must be followed by the name of a bucket: write s3://BUCKET/PREFIX, and for a server other than \
+             AWS add ?endpoint=https://HOST"
                 .to_owned(),
         );
     }
@@ -170,7 +170,7 @@ fn azure(location: &str) -> Result<Service, String> {
         |name: &&str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     let mut parts = location.splitn(3, '/');
     let (Some(account), Some(container)) = (parts.next().filter(is_name), parts.next().filter(is_name)) else {
-        return Err("azure:// is followed by the names of an account and a container: write \
+        return Err("azure:// must be followed by the names of an account and a container: write \
                     azure://ACCOUNT/CONTAINER/PREFIX"
             .to_owned());
     };
@@ -182,7 +182,7 @@ fn webdav(scheme: &str, location: &str) -> Result<Service, String> {
     let collection_url = format!("{scheme}://{}", location.trim_end_matches('/'));
     match collection_url.parse::<Uri>() {
         Ok(uri) if uri.host().is_some_and(|host| !host.is_empty()) => Ok(Service::WebDav { collection_url }),
-        Ok(_) | Err(_) => Err("the URL has no valid host and path: write webdav://HOST/PATH".to_owned()),
+        Ok(_) | Err(_) => Err("the host or the path of the URL is not valid: write webdav://HOST/PATH".to_owned()),
     }
 }
 
@@ -194,7 +194,7 @@ fn prefix_of(path: &str) -> Result<String, String> {
     }
     let is_plain = path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte));
     if !is_plain || path.contains("..") || path.split('/').any(|folder| folder.is_empty() || folder == ".") {
-        return Err("the prefix may have letters, digits, -, _ and ., with one / between folders".to_owned());
+        return Err("the prefix may have only letters, digits, -, _ and ., with one / between folders".to_owned());
     }
     Ok(format!("{path}/"))
 }
@@ -260,7 +260,7 @@ mod tests {
             ("s3:/bucket", "s3://BUCKET/PREFIX"),
             (" s3://bucket", "s3://BUCKET/PREFIX"),
             ("builtin:backup-s3", "s3://BUCKET/PREFIX"),
-            ("gs://bucket", "gs:// names no place"),
+            ("gs://bucket", "gs:// is not a supported backup URL"),
             ("s3://", "name of a bucket"),
             ("s3://127.0.0.1:9000/bucket", "?endpoint="),
             ("s3://bucket/a//b", "one / between"),

@@ -218,7 +218,7 @@ fn suites(settings: &mut Settings, is_tls12_off: bool) -> Result<Vec<u16>> {
     }
     if suites.is_empty() {
         return Err(refused(format!(
-            "--cipher-suites names none that is offered: name one of {}",
+            "--cipher-suites names no supported cipher suite: name one of {}",
             SUITES.iter().map(|(name, _)| *name).filter(|name| name.ends_with("SHA256")).collect::<Vec<_>>().join(", ")
         )));
     }
@@ -253,7 +253,7 @@ fn side_config(settings: &mut Settings, flags: &TlsFlags, data_dir: &Path, urls:
         }),
     };
     if self_signed.as_ref().is_some_and(|generated| generated.years == 0) {
-        return Err(refused("--self-signed-cert-validity is 0: a certificate is valid for a year at least"));
+        return Err(refused("--self-signed-cert-validity is 0: set it to 1 year or more"));
     }
     let when_calling = flags.client_identity.map_or(Ok(None), |flags| files(settings, flags))?;
     Ok(SecurityConfig {

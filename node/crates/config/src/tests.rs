@@ -694,11 +694,11 @@ fn incomplete_tls_settings_are_refused() {
             &["--peer-trusted-ca-file=a", "--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"],
             "--peer-cert-allowed-cn and --peer-cert-allowed-hostname are mutually exclusive",
         ),
-        (&["--auto-tls", "--self-signed-cert-validity=0"], "is valid for a year at least"),
+        (&["--auto-tls", "--self-signed-cert-validity=0"], "set it to 1 year or more"),
         (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "min version (TLS1.3) is greater than max"),
         (&["--tls-min-version=TLS1.3", "--cipher-suites=a"], "cannot be configured when only TLS1.3 is enabled"),
         (&["--cipher-suites=a"], "unexpected TLS cipher suite \"a\""),
-        (&["--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"], "names none that is offered: name one of TLS_ECDHE_"),
+        (&["--cipher-suites=TLS_RSA_WITH_RC4_128_SHA"], "names no supported cipher suite: name one of TLS_ECDHE_"),
     ] {
         let (code, actual) = refused(flags, &[]);
         assert!(code == 1 && actual.contains(expected), "{flags:?}: {actual}");

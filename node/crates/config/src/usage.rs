@@ -40,7 +40,7 @@ const FIRST_FLAGS: [FirstFlag; 6] = [
     FirstFlag { name: "name", value: "NAME", about: "The member's name in its cluster" },
     FirstFlag { name: "initial-cluster", value: "NAME=URL,...", about: "The members of a new cluster" },
     FirstFlag { name: "backup-to", value: "URL", about: "Back up to s3://BUCKET/PREFIX or a directory" },
-    FirstFlag { name: "restore-from", value: "URL", about: "Found the cluster from those backups" },
+    FirstFlag { name: "restore-from", value: "URL", about: "Bootstrap the cluster from those backups" },
     FirstFlag { name: "auto-compaction-retention", value: "1h", about: "How much history to keep; by default, all" },
 ];
 

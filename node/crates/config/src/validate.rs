@@ -55,8 +55,10 @@ pub(super) fn validate(settings: &mut Settings) -> Result<Config> {
     for flag in std::mem::take(&mut settings.emptied_urls) {
         settings.put(flag, settings::default(flag));
         let fields = vec![("flag-name", flag.name.to_owned()), ("error", error.to_string())];
-        settings
-            .warn("an empty value resets a repeated flag, since the start is refused with its earlier URLs", fields);
+        settings.warn(
+            "an empty value resets a repeated flag to its default, because its earlier URLs are not valid here",
+            fields,
+        );
     }
     config(settings).map_err(|_| error)
 }
@@ -108,7 +110,7 @@ fn plugins(settings: &Settings) -> Result<PluginConfig> {
     for entry in list("plugin-dirs") {
         let named = entry.split_once('=').filter(|(name, path)| !name.is_empty() && !path.is_empty());
         let (name, path) =
-            named.ok_or_else(|| refused(format!("--plugin-dirs is NAME=PATH,..., and not {entry:?}")))?;
+            named.ok_or_else(|| refused(format!("--plugin-dirs has the entry {entry:?}: write NAME=PATH,...")))?;
         if directories.insert(name.to_owned(), PathBuf::from(path)).is_some() {
             return Err(refused(format!("--plugin-dirs names {name:?} twice")));
         }
@@ -465,7 +467,7 @@ fn backup_dir(settings: &Settings) -> Result<Option<PathBuf>> {
         return Ok(dir);
     }
     if dir.is_some() {
-        return Err(refused("--backup-to and --backup-dir name one target: leave out --backup-dir"));
+        return Err(refused("--backup-to and --backup-dir both name a target: leave out --backup-dir"));
     }
     match Place::parse_destination(text).map_err(|reason| refused(format!("--backup-to: {reason}")))? {
         Place::Directory(dir) => Ok(Some(dir)),
@@ -493,7 +495,7 @@ fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
         (Ok(0), time) => date::parse(time, clock::unix_ms())
             .map(RestoreMoment::Time)
             .map_err(|why| refused(format!("--restore-time: {time:?} {why}"))),
-        _ => Err(refused("--restore-revision and --restore-time name one moment: leave one of them out")),
+        _ => Err(refused("--restore-revision and --restore-time both name a point in time: leave one of them out")),
     }
 }
 
@@ -513,16 +515,16 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     let file = settings.text("restore-from");
     if file.is_empty() {
         if settings.is_set("bump-revision") && !settings.bool("force-new-cluster") {
-            return Err(refused("--bump-revision goes with --restore-from or --force-new-cluster"));
+            return Err(refused("--bump-revision needs --restore-from or --force-new-cluster"));
         }
         let dependent = RESTORE_OPTIONS.into_iter().find(|name| settings.is_set(name));
-        return dependent.map_or(Ok(None), |name| Err(refused(format!("--{name} goes with --restore-from"))));
+        return dependent.map_or(Ok(None), |name| Err(refused(format!("--{name} needs --restore-from"))));
     }
     if settings.text("initial-cluster-state") == "existing" {
         return Err(refused(
             "--restore-from makes a new cluster, and --initial-cluster-state is \"existing\": to restore, give all \
-             members --initial-cluster-state=new and one and the same --initial-cluster, which names them all; to join \
-             a running cluster, leave out --restore-from",
+             members --initial-cluster-state=new and the same --initial-cluster, which names them all; to join a \
+             running cluster, leave out --restore-from",
         ));
     }
     let cluster = match settings.text("restore-cluster") {

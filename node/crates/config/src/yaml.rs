@@ -144,7 +144,8 @@ impl Composer<'_> {
         }
         let (anchor, value) = match event.data {
             EventData::Alias { anchor } => {
-                let unknown = || YamlError { line, cause: format!("no anchor &{anchor} stands before *{anchor}") };
+                let unknown =
+                    || YamlError { line, cause: format!("the alias *{anchor} has no anchor &{anchor} before it") };
                 return Ok(YamlNode { line, ..self.anchors.get(&anchor).ok_or_else(unknown)?.clone() });
             }
             EventData::Scalar { anchor, tag, value, style, .. } => {

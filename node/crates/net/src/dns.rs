@@ -74,7 +74,7 @@ fn search_list(name: &str, resolv_conf: &str) -> Vec<String> {
 /// Queries the name servers in turn for SRV or PTR records. Returns each target with its port, which is 0 for PTR.
 fn lookup(kind: TYPE, name: &str, resolv_conf: &str) -> io::Result<Vec<(String, u16)>> {
     let mut id = [0; 2];
-    SystemRandom::new().fill(&mut id).map_err(|_| io::Error::other("the OS gives no random number"))?;
+    SystemRandom::new().fill(&mut id).map_err(|_| io::Error::other("the random number generator of the OS failed"))?;
     let query = build_query(kind, name, u16::from_ne_bytes(id))?;
     let mut last_error = ErrorKind::NotFound.into();
     for server in name_servers(resolv_conf).repeat(ATTEMPTS_MAX) {
@@ -119,11 +119,11 @@ fn exchange(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     response.truncate(length);
     // Only the header is read here, since a truncated response may end inside a record.
     if header_buffer::id(&response).ok() != header_buffer::id(query).ok() {
-        return Err(io::Error::other(format!("{server} responds to another query")));
+        return Err(io::Error::other(format!("the response of the name server {server} does not match the query")));
     }
     let code = header_buffer::rcode(&response).map_err(io::Error::other)?;
     if !matches!(code, RCODE::NoError | RCODE::NameError) {
-        return Err(io::Error::other(format!("{server} responds with the error {code:?}")));
+        return Err(io::Error::other(format!("the name server {server} responded with the error {code:?}")));
     }
     if !header_buffer::has_flags(&response, PacketFlag::TRUNCATION).map_err(io::Error::other)? {
         return Ok(response);
@@ -153,7 +153,11 @@ fn parse_response(kind: TYPE, mut response: Vec<u8>) -> io::Result<Vec<(String, 
         };
         targets.push((name.as_bytes().map(String::from_utf8_lossy).collect::<Vec<_>>().join("."), port));
     }
-    if targets.is_empty() { Err(io::Error::new(ErrorKind::NotFound, "there is no such record")) } else { Ok(targets) }
+    if targets.is_empty() {
+        Err(io::Error::new(ErrorKind::NotFound, "there is no such DNS record"))
+    } else {
+        Ok(targets)
+    }
 }
 
 /// Hides everything that the lookup doesn't need, since `simple-dns` refuses a whole message for one part that it can't
@@ -282,7 +286,7 @@ mod tests {
             connection.read_exact(&mut vec![0; 2 + srv_query().len()]).unwrap();
             connection.write_all(&[&[0, u8::try_from(whole.len()).unwrap()][..], &whole].concat()).unwrap();
         });
-        for message in ["another query", "ServerFailure"] {
+        for message in ["does not match the query", "ServerFailure"] {
             assert!(exchange(server, &query).unwrap_err().to_string().ends_with(message), "{message}");
         }
         assert_eq!(parse_srv(&exchange(server, &query).unwrap()).as_deref(), Ok("m1.a.example:2305"));

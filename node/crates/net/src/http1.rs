@@ -33,6 +33,9 @@ where
     // The task ends with the response, which reports its errors.
     tokio::spawn(connection);
     let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, bytes_max).collect().await.map_err(|error| anyhow!("the answer: {error}"))?;
+    let body = Limited::new(body, bytes_max)
+        .collect()
+        .await
+        .map_err(|error| anyhow!("the response can't be read: {error}"))?;
     Ok(Response::from_parts(head, body.to_bytes()))
 }

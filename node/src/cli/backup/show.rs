@@ -58,7 +58,7 @@ impl ShownTail {
         let name = self.branch.and_then(|branch| names.get(&branch)).filter(|_| names.len() > 1);
         let of = name.map(|name| format!(" of cluster {name:x}")).unwrap_or_default();
         format!(
-            "The tail{of} reaches revision {revision} at {} (pieces: {segments}, bytes: {bytes})",
+            "The tail{of} reaches revision {revision} at {} (segments: {segments}, bytes: {bytes})",
             date::exact(taken_ms)
         )
     }
@@ -81,7 +81,9 @@ pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
     list_with(inventory, MemberReports::default(), format);
     if inventory.items.is_empty() && format != BackupFormat::Json {
         // An object store lists a mistyped prefix without an error.
-        output::say("There is no backup in that place. If you expect some, compare it with the members' --backup-to");
+        output::say(
+            "There is no backup in that place. If you expect some, compare the URL with the members' --backup-to",
+        );
     }
 }
 
@@ -92,7 +94,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
     let refusal = super::refusal_of(inventory).map(|refusal| ("A restore of the newest backup is refused", refusal));
     let corrupt = inventory.found_corrupt().into_iter();
-    let corrupt = corrupt.map(|id| ("A member's check has failed", format!("backup {id} is corrupt")));
+    let corrupt = corrupt.map(|id| ("A member's verification failed", format!("backup {id} is corrupt")));
     let problems: Vec<(&str, String)> = delays.chain(losses).chain(corrupt).chain(refusal).collect();
     let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
@@ -124,8 +126,8 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     }
     if reports.held > 0 {
         output::say(&format!(
-            "{} backups stay only because an earlier schedule has kept them: `kuorum backup now --accept-retention` \
-             deletes them",
+            "{} backups are kept only because of an earlier schedule; to delete them, run `kuorum backup now \
+             --accept-retention`",
             reports.held
         ));
     }
@@ -160,7 +162,7 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
         add_column(&mut rows, "ID", items().map(|item| Some(item.backup.id.clone())));
     }
     if has_faults {
-        add_column(&mut rows, "CAN'T BE RESTORED, SINCE", items().map(problem));
+        add_column(&mut rows, "WHY IT CAN'T BE RESTORED", items().map(problem));
     }
     output::table(rows);
 }
@@ -171,8 +173,8 @@ fn print_clusters(clusters: &[BackupCluster]) {
     }
     if clusters.len() > 1 {
         output::say(
-            "A cluster deletes only its own backups. For those of an earlier one, see \"Delete the backups of a \
-             parent\" in the manual",
+            "A cluster deletes only its own backups. To delete those of an earlier cluster, see \"Delete the \
+             backups of a parent\" in the manual",
         );
     }
 }
@@ -210,7 +212,8 @@ pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupList
     reports.add(&own, "");
     let mut shown = own.backups;
     for (name, response) in others {
-        let Ok(listed) = response.inspect_err(|error| output::say(&format!("Member {name} was not asked: {error:#}")))
+        let Ok(listed) =
+            response.inspect_err(|error| output::say(&format!("Member {name} did not list its backups: {error:#}")))
         else {
             continue;
         };

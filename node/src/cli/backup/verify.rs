@@ -26,8 +26,8 @@ use serde_json::json;
 use super::{BackupFormat, FAULTS_SHOWN, OutputFlag};
 use crate::cli::snapshot::{self, VerifyFlags};
 
-const NEW_CHAIN: &str = "if a cluster backs up here, `kuorum backup now --full` begins a sound chain";
-const NOT_NEEDED: &str = "a cluster that backs up here deletes them when they expire";
+const NEW_CHAIN: &str = "if a cluster backs up here, take a new full backup with `kuorum backup now --full`";
+const NOT_NEEDED: &str = "a cluster that backs up here deletes the corrupt backups when they expire";
 const COPY_AGAIN: &str =
     "if these are copies and the source still has that backup, delete it here and run `kuorum backup copy` again";
 
@@ -234,7 +234,7 @@ impl Findings {
         let Some((id, restored)) = &self.restored else { return };
         let RestoreSummary { revision, keys, hash, verified_revision, .. } = restored;
         if verified_revision.0 > 0 {
-            output::line(&format!("At revision {verified_revision} a member had the same hash."));
+            output::line(&format!("At revision {verified_revision} a member had the same hash as the restored data."));
         }
         if let Some(summary) = restored.policy.summary() {
             output::line(&summary);

@@ -135,8 +135,11 @@ impl Upstream {
 }
 
 fn json_of(method: Method, message: &[u8]) -> Result<Vec<u8>, Status> {
-    let newer =
-        || Status::internal("the member's answer has unknown fields: run `kuorum console` from the member's build");
+    let newer = || {
+        Status::internal(
+            "the member's answer has unknown fields: run `kuorum console` with the same build as the member",
+        )
+    };
     console::json_of(method, message).ok_or_else(newer)
 }
 

@@ -322,7 +322,7 @@ mod tests {
         {
             Jwt::new(method, Some(&private), Some(&public), 60).expect(method);
             let swapped = Jwt::new(method, Some(&public), None, 60).err().unwrap().to_string();
-            assert!(swapped.starts_with("the file of priv-key: no key is in it"), "{swapped}");
+            assert!(swapped.starts_with("the file of priv-key: the file has no key"), "{swapped}");
             let other = Jwt::new("ES384", None, Some(&public), 60).err().unwrap().to_string();
             assert!(other.starts_with("the file of pub-key: no public key of the right kind"), "{other}");
         }

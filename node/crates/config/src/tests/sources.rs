@@ -74,10 +74,10 @@ fn command_lines_that_only_earlier_releases_accept_start_with_a_warning() {
 fn invalid_bootstrap_settings_are_left_to_a_member_without_data() {
     let registry = |flag| ["--discovery-token=t", "--discovery-endpoints=127.0.0.1:1", flag];
     for (arguments, words) in [
-        (&["--initial-cluster=foo"][..], "error setting up initial cluster: \"foo\" is not a name with a peer URL; "),
-        (&["--initial-cluster=a="], "\"a=\" is not a name with a peer URL"),
+        (&["--initial-cluster=foo"][..], "error setting up initial cluster: \"foo\" is not NAME=PEER_URL; "),
+        (&["--initial-cluster=a="], "\"a=\" is not NAME=PEER_URL"),
         (&["--initial-cluster=default=http://localhost:2380,b=http://b"], "the form \"host:port\": http://b; "),
-        (&["--discovery-srv-name=x"], "goes with --discovery-srv"),
+        (&["--discovery-srv-name=x"], "needs --discovery-srv"),
         (&registry("--discovery-cert=gone.pem"), "--discovery-cert and --discovery-key go together"),
         (&registry("--discovery-user=root"), "--discovery-user and --discovery-password go together"),
         (&registry("--discovery-dial-timeout=0s"), "--discovery-dial-timeout must be >0"),

@@ -165,7 +165,7 @@ impl<'a> PathBuilder<'a> {
             TlsSide::Server => (rfc5280::ID_KP_SERVER_AUTH, "servers (extended key usage lacks serverAuth)"),
         };
         if let Some(at) = path.iter().position(|certificate| !certificate.extensions.allows(usage)) {
-            return Err(TlsRefusal::bad(format!("{} is not made for {holders}", describe_last(&path[..=at]))));
+            return Err(TlsRefusal::bad(format!("{} is not valid for {holders}", describe_last(&path[..=at]))));
         }
         if !policies::are_valid(path) {
             return Err(TlsRefusal::bad(
@@ -208,7 +208,10 @@ pub(super) fn check_certificate(certificate: &Certificate, name: &str, now_unix_
     }
     let message = match certificate.validity {
         [from, _] if now_unix_s < from => {
-            format!("{name} is not valid yet; it begins at {}, so compare the clocks", certificate.not_before())
+            format!(
+                "{name} is not valid yet; its validity begins at {}, so compare the clocks",
+                certificate.not_before()
+            )
         }
         [_, until] if now_unix_s > until => format!("{name} has expired; it ended at {}", certificate.not_after()),
         _ => return Ok(()),

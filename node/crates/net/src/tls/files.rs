@@ -58,7 +58,7 @@ impl TlsFiles {
     pub(super) fn check_not_truncated(&self, before: &Self) -> Result<()> {
         let is_truncated = |file: &[u8]| Pem::parse(file).is_ok_and(|pem| pem.is_truncated);
         match self.0.iter().find(|(path, file)| is_truncated(file) && !is_truncated(before.get(path))) {
-            Some((path, _)) => Err(file_error(path, "its last block has no END line; the file was cut short")),
+            Some((path, _)) => Err(file_error(path, "its last block has no END line; the file is truncated")),
             None => Ok(()),
         }
     }
@@ -133,7 +133,7 @@ impl TlsIdentity {
             // A corrupt leaf may have been skipped, so that its CA's certificate came first.
             return Err(pem.corrupt.first().map(|problem| file_error(chain_file, problem)).unwrap_or_else(|| {
                 anyhow!(
-                    "the key in {} is not that of the first certificate in {}; name files that belong together",
+                    "the key in {} does not match the first certificate in {}; name files that belong together",
                     files.key.display(),
                     files.certificate.display()
                 )

@@ -52,7 +52,7 @@ impl fmt::Display for CorruptBlock {
                 write!(f, "the block that ends at line {end_line} has no line that starts with -----BEGIN")
             }
             Self::WrongDashes { line } => write!(f, "the block at line {line} does not start with five plain dashes"),
-            Self::NoEnd { line } => write!(f, "the block at line {line} has no END line; it was cut short"),
+            Self::NoEnd { line } => write!(f, "the block at line {line} has no END line; the block is truncated"),
             Self::LabelsDiffer { line } => {
                 write!(f, "the BEGIN and END lines of the block at line {line} do not match")
             }
@@ -119,10 +119,10 @@ impl Pem {
     /// The error message for a file that lacks what is `wanted`.
     pub(super) fn missing_message(&self, wanted: &str) -> String {
         match (self.corrupt.first(), self.blocks.first()) {
-            (Some(problem), _) => format!("no {wanted} is in it: {problem}"),
-            (None, Some(block)) => format!("no {wanted} is in it: its first block is {:?}", block.label),
+            (Some(problem), _) => format!("the file has no {wanted}: {problem}"),
+            (None, Some(block)) => format!("the file has no {wanted}: its first block is {:?}", block.label),
             (None, None) => {
-                format!("no {wanted} is in it: the file must be PEM, with a line that starts with -----BEGIN")
+                format!("the file has no {wanted}: it must be PEM, with a line that starts with -----BEGIN")
             }
         }
     }

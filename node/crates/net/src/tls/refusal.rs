@@ -118,7 +118,7 @@ fn message(error: &Error) -> String {
             "it offers no cipher suite that is allowed, or no key exchange with X25519MLKEM768, X25519, P-256 or P-384"
                 .to_owned()
         }
-        Error::PeerIncompatible(reason) => format!("its TLS settings do not fit: {}", variant_words(reason)),
+        Error::PeerIncompatible(reason) => format!("its TLS settings are incompatible: {}", variant_words(reason)),
         Error::PeerMisbehaved(reason) => format!("it breaks the TLS protocol: {}", variant_words(reason)),
         Error::InvalidMessage(reason) => format!("it sends something that is not valid TLS: {}", variant_words(reason)),
         Error::InappropriateMessage { .. } | Error::InappropriateHandshakeMessage { .. } => {

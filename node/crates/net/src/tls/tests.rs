@@ -346,9 +346,9 @@ fn unusable_files_are_named() {
     let mixed = CertificateFiles { certificate: own.certificate.clone(), key: other.key.clone() };
     assert!(load(&mixed, None, None).contains("name files that belong together"));
     let swapped = CertificateFiles { certificate: own.key.clone(), key: own.certificate.clone() };
-    assert!(load(&swapped, None, None).contains("server.key: no certificate is in it"));
+    assert!(load(&swapped, None, None).contains("server.key: the file has no certificate"));
     let keyless = CertificateFiles { key: own.certificate.clone(), ..own.clone() };
-    assert!(load(&keyless, None, None).contains("server.pem: no key is in it"));
+    assert!(load(&keyless, None, None).contains("server.pem: the file has no key"));
     let gone = Some(PathBuf::from("/nonexistent"));
     assert!(load(&own, gone, None).starts_with("/nonexistent: "));
     assert!(load(&own, ca.file(), ca.file()).contains("is not a certificate revocation list"));

@@ -70,7 +70,8 @@ impl TrustPolicy {
             warnings.extend(settings.authorities.iter().filter(|_| is_served).map(|path| {
                 let (path, count) = (path.display(), subjects.len());
                 format!(
-                    "{path}: the names of its {count} CAs do not fit into a handshake; all are trusted, none is named"
+                    "{path}: the names of its {count} CAs do not fit into a handshake; all are trusted, but the \
+                     handshake lists none of them"
                 )
             }));
             subjects.clear();
@@ -120,7 +121,7 @@ impl TrustPolicy {
         // The start of the message is etcd's.
         let allowed = [&self.allowed_cns[..], &self.allowed_hostnames].concat().join(", ");
         Err(TlsRefusal::bad(format!(
-            "client certificate authentication failed: it carries no name that is allowed ({allowed})"
+            "client certificate authentication failed: the certificate has no name that is allowed ({allowed})"
         )))
     }
 }
@@ -156,7 +157,7 @@ fn check_handshake(
     }
     let reason = match key.flaw() {
         Some(flaw) => format!("its certificate has {flaw}"),
-        None => "it has not signed the handshake with the key of its certificate".to_owned(),
+        None => "it did not sign the handshake with the key of its certificate".to_owned(),
     };
     Err(TlsRefusal::bad(reason).into_error())
 }

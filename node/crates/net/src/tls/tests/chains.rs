@@ -55,7 +55,7 @@ fn a_flawed_signer_is_refused_as_root_and_as_intermediate() {
         (|ca| ca.key_usages = vec![KeyUsagePurpose::DigitalSignature], "lacks keyCertSign"),
         (|ca| ca.not_after = date_time_ymd(2020, 1, 1), "\"CN=flawed\" has expired; it ended at 2020-01-01"),
         (|ca| ca.not_before = date_time_ymd(3000, 1, 1), "\"CN=flawed\" is not valid yet"),
-        (|ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning], "\"CN=flawed\" is not made for"),
+        (|ca| ca.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning], "\"CN=flawed\" is not valid for"),
         (
             |ca| {
                 ca.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0])];

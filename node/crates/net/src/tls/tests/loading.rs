@@ -60,7 +60,7 @@ fn a_fault_is_blamed_on_its_own_file() {
     for (certificate, key, expected) in [
         (&block("CERTIFICATE", b"\x30\x00"), &key, "own.pem: the certificate at line 1 can't be used"),
         (&bad_base64, &key, "own.pem: the block at line 1 is not valid base64"),
-        (&certificate[..99].to_owned(), &key, "own.pem: no certificate is in it: the block at line 1 has no END"),
+        (&certificate[..99].to_owned(), &key, "own.pem: the file has no certificate: the block at line 1 has no END"),
         (&certificate, &block("PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is corrupt"),
         (&certificate, &block("ENCRYPTED PRIVATE KEY", b"\x30\x00"), "own.key: the key at line 1 is encrypted"),
     ] {
@@ -112,7 +112,7 @@ fn a_crl_is_read_in_every_form_and_never_in_part() {
         assert_eq!(is_revoked(&file), Ok(true));
     }
     assert_eq!(is_revoked(other_pem.as_bytes()), Ok(false));
-    assert!(is_revoked(format!("{other_pem}{}", &listed_pem[..99]).as_bytes()).unwrap_err().contains("cut short"));
+    assert!(is_revoked(format!("{other_pem}{}", &listed_pem[..99]).as_bytes()).unwrap_err().contains("truncated"));
 }
 
 /// Counts the CAs that a server names, and presents no certificate.

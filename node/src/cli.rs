@@ -168,7 +168,7 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
     (path, parsed.map_err(|error| if error.use_stderr() { UsageError::from(error).into() } else { error.into() }))
 }
 
-/// An error has not been printed yet. With an exit code, the command has printed all.
+/// Runs a parsed command. The caller must print an error. After `Ok`, nothing is left to print.
 fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Result<ExitCode> {
     match cli {
         Cli::Status(arguments) => return status::execute(*arguments),

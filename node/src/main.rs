@@ -65,12 +65,12 @@ fn run() -> ExitCode {
     }
 }
 
-/// Skips variables that are not UTF-8: they can't name a flag or hold a flag's value.
+/// Returns the environment variables. Skips those that are not UTF-8: they can't name a flag or hold its value.
 fn environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-/// Unlike `print!`, does not panic on a closed pipe.
+/// Writes to standard output. Unlike `print!`, this does not panic on a closed pipe.
 fn print(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,

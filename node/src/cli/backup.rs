@@ -139,9 +139,13 @@ pub(super) fn execute(mut command: BackupCommand) -> Result<()> {
     Ok(())
 }
 
-/// The reason why a restore of the newest state is refused, by the listing alone. `None` without a backup, too.
+/// Returns the reason why a restore of the newest state would be refused, judging by the listing alone. Returns `None`
+/// if the restore can begin, or if there is no backup.
 fn refusal_of(inventory: &Inventory) -> Option<String> {
     let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, flag_style: FlagStyle::Restore };
-    let refusal = kuorum_backup::route_in(inventory, request).err().filter(|_| !inventory.items.is_empty());
-    refusal.map(|refusal| refusal.text)
+    let refusal = kuorum_backup::route_in(inventory, request).err()?;
+    if inventory.items.is_empty() {
+        return None;
+    }
+    Some(refusal.text)
 }

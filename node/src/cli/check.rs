@@ -83,6 +83,7 @@ pub(super) fn execute(CheckCommand::Disk(DiskArgs { dir, duration, output }): Ch
     Ok(exit_code(problem.is_none()))
 }
 
+/// Returns the reason why the disk is not suitable for a WAL, or `None` if it is suitable.
 fn assess(p99: Duration, is_in_memory: bool) -> Option<&'static str> {
     match p99 {
         _ if is_in_memory => Some("the directory is in memory, so a reboot loses all data; choose one on a disk"),
@@ -94,7 +95,7 @@ fn assess(p99: Duration, is_in_memory: bool) -> Option<&'static str> {
     }
 }
 
-/// The p50, the p99 and the maximum, by nearest rank. There must be at least one time.
+/// Returns the p50, the p99 and the maximum, by nearest rank. There must be at least one time.
 fn percentiles(mut times: Vec<Duration>) -> [Duration; 3] {
     times.sort_unstable();
     [50, 99, 100].map(|percent| times[(times.len() * percent).div_ceil(100) - 1])

@@ -31,7 +31,7 @@ use tonic::Code;
 
 use self::upstream::Upstream;
 
-/// A browser opens six. Further ones wait to be accepted.
+/// The most open connections. A browser opens six. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 256;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const SECRET_HEADER: &str = "x-kuorum-session";

@@ -31,7 +31,8 @@ pub(super) fn write_pages(dir: &Path) -> Result<()> {
     written.with_context(|| format!("{} can't be written", dir.display()))
 }
 
-/// The server's flags, read from the text of `kuorum --help`. They only describe: `kuorum_config` does the parsing.
+/// Returns the server's flags, read from the text of `kuorum --help`. They serve only as documentation:
+/// `kuorum_config` does the parsing.
 pub(super) fn server_flags() -> Vec<Arg> {
     let parsed = kuorum_config::parse(iter::once("--help".into()), iter::empty());
     let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { unreachable!("--help yields the help text") };

@@ -6,7 +6,7 @@ use kuorum_config::ConfigError;
 
 use super::{manual, syntax};
 
-/// Whether an argument is a command, or similar to one.
+/// Returns true if an argument is a command, or similar to one.
 pub(super) fn resembles_command(argument: &str) -> bool {
     let tree = syntax::tree();
     tree.find_subcommand(argument).is_some()

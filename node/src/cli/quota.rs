@@ -71,7 +71,7 @@ pub(super) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Resul
     }
 }
 
-/// Without `bytes`, each member uses its own flag again.
+/// Sets the quota of all members. Without `bytes`, each member uses its own flag again.
 fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
     let request = QuotaSetRequest { quota_bytes: bytes };
     let response = cluster.run(async |member| {
@@ -82,7 +82,7 @@ fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyh
         }
         let response = member.call(async |client| client.set_quota(request).await).await?;
         let shown = member.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await;
-        // The quota is set, so a failure of this look is not that of the command.
+        // The quota is set, so a failure of this read must not fail the command.
         if shown.is_ok_and(|shown| !shown.full_members.is_empty()) {
             output::say("warning: the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`");
         }

@@ -47,9 +47,10 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
         name == "member" && arguments.first().is_some_and(|first| first == "rebuild" || first == "force-new-cluster");
     let (flags, mut positionals) =
         if has_server_flags { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
-    let wants_help = match is_etcd_style {
-        true => flags.iter().any(is_help) || positionals.first().is_some_and(is_help),
-        false => arguments.iter().any(is_help) || (is_plugin_style && arguments.is_empty()),
+    let wants_help = if is_etcd_style {
+        flags.iter().any(is_help) || positionals.first().is_some_and(is_help)
+    } else {
+        arguments.iter().any(is_help) || (is_plugin_style && arguments.is_empty())
     };
     if wants_help {
         let subcommand = arguments.into_iter().find(|argument| group.find_subcommand(argument).is_some());
@@ -78,11 +79,7 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
             positionals.extend(arguments.by_ref().cloned());
         } else if let Some(text) = argument.to_str().filter(is_flag) {
             let name = text.split_once('=').map_or(text, |(name, _)| name);
-            let known = group.get_subcommands().flat_map(Command::get_arguments).find(|flag| {
-                let mut longs = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
-                longs.any(|long| name.strip_prefix("--") == Some(long))
-                    || flag.get_short().is_some_and(|short| name == format!("-{short}"))
-            });
+            let known = find_flag(group, name);
             let is_help = known.is_some_and(|flag| !flag.get_action().takes_values());
             // Only `backup` ignores a value after `--help`. Elsewhere `--help=false` must not succeed without doing the
             // work.
@@ -112,7 +109,16 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
     (flags.into_iter().map(|(_, flag)| flag).collect(), positionals)
 }
 
-/// Whether an argument is `-x` or `-x=VALUE`, and the subcommand has that flag.
+/// Returns the flag of any subcommand of `group` that has this name, such as `--output` or `-o`.
+fn find_flag<'a>(group: &'a Command, name: &str) -> Option<&'a Arg> {
+    group.get_subcommands().flat_map(Command::get_arguments).find(|flag| {
+        let mut longs = flag.get_long().into_iter().chain(flag.get_all_aliases().unwrap_or_default());
+        let is_long = longs.any(|long| name.strip_prefix("--") == Some(long));
+        is_long || flag.get_short().is_some_and(|short| name == format!("-{short}"))
+    })
+}
+
+/// Returns true if an argument is `-x` or `-x=VALUE`, and the subcommand has that flag.
 fn has_short_flag(subcommand: Option<&Command>, argument: &str) -> bool {
     let name = argument.split_once('=').map_or(argument, |(name, _)| name);
     let mut shorts = subcommand.into_iter().flat_map(Command::get_arguments).filter_map(Arg::get_short);

@@ -62,13 +62,33 @@ impl TlsFlags {
     }
 }
 
-/// The value of `--endpoints`, or its default.
+/// Returns the value of `--endpoints`, or its default.
 pub fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
     if named.is_none() && std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(|value| !value.ends_with("127.0.0.1:2379")) {
         output::say("warning: kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
     }
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
+}
+
+/// Checks that an endpoint is `host:port`, an HTTP or HTTPS URL without a path, or the URL of a Unix socket.
+fn check_endpoint(endpoint: &str) -> Result<(), UsageError> {
+    if endpoint.starts_with("unix://") {
+        return Ok(());
+    }
+
+    let after_scheme = endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://"));
+    let location = after_scheme.unwrap_or(endpoint);
+    let address = location.strip_suffix('/').unwrap_or(location);
+    let (host, is_port_valid) = match address.rsplit_once(':') {
+        Some((host, port)) => (host, port.parse::<u16>().is_ok_and(|port| port != 0)),
+        // A scheme has a default port.
+        None => (address, after_scheme.is_some()),
+    };
+    if host.is_empty() || host.contains('/') || !is_port_valid {
+        return Err(UsageError(format!("endpoint '{}' is not host:port", redact(location))));
+    }
+    Ok(())
 }
 
 #[derive(Args, Debug)]
@@ -88,21 +108,15 @@ pub struct ClusterFlags {
 }
 
 impl ClusterFlags {
+    /// Completes the flags from the environment, and asks for the password if it is missing.
     pub fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
         let access = self.tls.resolve()?;
-        let url = |text: &str| {
-            let bare = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://")).unwrap_or(text);
-            // A scheme has a default port.
-            let address = bare.strip_suffix('/').unwrap_or(bare);
-            let (host, port) = address.rsplit_once(':').unwrap_or(if bare == text { ("", "") } else { (address, "1") });
-            let is_address = !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok_and(|port| port != 0);
-            match is_address || text.starts_with("unix://") {
-                true => Ok(access.url(text)),
-                false => Err(UsageError(format!("endpoint '{}' is not host:port", redact(bare)))),
-            }
-        };
-        let endpoints = endpoints(self.endpoints.as_deref()).split(',').map(url).collect::<Result<_, _>>()?;
-        Ok(ClusterEndpoints { endpoints, access, login: self.login.resolve()?, timeout: self.timeout })
+        let mut urls = Vec::new();
+        for endpoint in endpoints(self.endpoints.as_deref()).split(',') {
+            check_endpoint(endpoint)?;
+            urls.push(access.url(endpoint));
+        }
+        Ok(ClusterEndpoints { endpoints: urls, access, login: self.login.resolve()?, timeout: self.timeout })
     }
 
     /// Runs a command over a connection to the first member that serves.
@@ -111,8 +125,8 @@ impl ClusterFlags {
         block_on(async { command(&mut MemberConnection::open(&members).await?).await })
     }
 
-    /// Calls the first member that serves and has the service. During an upgrade, some lack it. `feature` names it in
-    /// the error.
+    /// Calls the first member that serves and has the service. During an upgrade, some members do not have it.
+    /// `feature` names the service in the error.
     pub fn call_upgraded<T>(
         &self,
         feature: &str,
@@ -121,7 +135,7 @@ impl ClusterFlags {
         block_on(self.open_upgraded(feature, call)).map(|(_, answer)| answer)
     }
 
-    /// Like [`ClusterFlags::call_upgraded`], and keeps the connection.
+    /// Calls the first member that serves and has the service. Returns the connection and the response.
     pub async fn open_upgraded<T>(
         &self,
         feature: &str,

@@ -83,9 +83,9 @@ struct TakeProgress {
 
 impl TakeProgress {
     fn show(&mut self, listed: &BackupListResponse) {
-        // An older build tells only these bytes.
-        let untold = CopyProgress { done_bytes: listed.under_way_bytes, ..CopyProgress::default() };
-        let copy = listed.copies.first().unwrap_or(&untold);
+        // An older build reports only these bytes.
+        let of_older_build = CopyProgress { done_bytes: listed.under_way_bytes, ..CopyProgress::default() };
+        let copy = listed.copies.first().unwrap_or(&of_older_build);
         let work = (copy.kind.clone(), copy.total_bytes);
         if self.shown.as_ref() != Some(&work) {
             self.bytes = None;
@@ -99,7 +99,9 @@ impl TakeProgress {
             }
             self.shown = Some(work);
         }
-        self.bytes.iter_mut().for_each(|bytes| bytes.set(copy.done_bytes));
+        if let Some(bytes) = &mut self.bytes {
+            bytes.set(copy.done_bytes);
+        }
     }
 }
 

@@ -65,7 +65,7 @@ fn check_ancestors(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether only this user and root can rename this user's entries of a directory.
+/// Returns true if only this user and root can rename this user's entries of a directory.
 fn protects_entries(dir: &Metadata) -> bool {
     let user = geteuid().as_raw();
     let mode = Mode::from_raw_mode(dir.mode());

@@ -37,7 +37,7 @@ type Client = PluginsClient<AuthChannel>;
 
 /// The members to call, and how long to wait for them.
 pub struct ClusterEndpoints {
-    /// URLs.
+    /// The client URLs, each with its scheme.
     pub endpoints: Vec<String>,
     pub access: ClientTls,
     pub login: Login,
@@ -45,8 +45,8 @@ pub struct ClusterEndpoints {
 }
 
 impl ClusterEndpoints {
-    /// Those of a member's client URLs that may be called. If `--endpoints` has TLS, no password or token is sent
-    /// without it.
+    /// Returns those of a member's client URLs that may be called. If `--endpoints` uses TLS, only TLS URLs are
+    /// returned, so that no password or token is sent in plain text.
     pub fn usable(&self, urls: &[String]) -> Vec<String> {
         let needs_tls = self.endpoints.iter().any(|url| url.starts_with("https://"));
         urls.iter()
@@ -78,7 +78,7 @@ impl Candidate for (MemberConnection, bool) {
 #[derive(Clone)]
 pub struct MemberConnection {
     pub client: Client,
-    /// For clients of other services.
+    /// The channel with the token, for clients of other services.
     pub service: AuthChannel,
     pub channel: Channel,
     pub token: TokenInterceptor,
@@ -168,10 +168,12 @@ impl MemberConnection {
                 }
                 token => token?,
             },
-            identity = self.until_stalled() => match identity.auth_enabled {
-                true => return Err(NoLogin(self.endpoint.clone()).into()),
-                false => TokenInterceptor::default(),
-            },
+            identity = self.until_stalled() => {
+                if identity.auth_enabled {
+                    return Err(NoLogin(self.endpoint.clone()).into());
+                }
+                TokenInterceptor::default()
+            }
         };
         let connection = Self::with_token(self.channel.clone(), token, self.endpoint.clone(), self.timeout);
         *self = Self { login: self.login.clone(), tls: self.tls.clone(), ..connection };
@@ -226,14 +228,15 @@ impl MemberConnection {
                 .await
                 .map(Response::into_inner)
                 .unwrap_or_default();
-            if std::mem::replace(&mut was_stalled, identity.is_stalled) && identity.is_stalled {
+            if was_stalled && identity.is_stalled {
                 return identity;
             }
+            was_stalled = identity.is_stalled;
             pause.await;
         }
     }
 
-    /// Waits up to the command's timeout.
+    /// Waits for a call. Fails after the command's timeout.
     pub async fn in_time<T>(&self, call: impl Future<Output = T>) -> Result<T> {
         let late = |_| anyhow!("{} did not answer within {} s", self.endpoint, self.timeout.as_secs());
         tokio::time::timeout(self.timeout, call).await.map_err(late)
@@ -245,7 +248,7 @@ impl MemberConnection {
         response.map(Response::into_inner).map_err(|status| self.error_of(&status))
     }
 
-    /// Makes a call that older builds lack. Returns `None` if the member does.
+    /// Makes a call that older builds do not have. Returns `None` if the member does not know the call.
     pub async fn call_if_known<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut Client) -> Result<Response<T>, Status>,
@@ -257,7 +260,8 @@ impl MemberConnection {
         }
     }
 
-    /// Makes a linearizable read. Without a quorum it warns, and passes true for a serializable one.
+    /// Makes a linearizable read. Without a quorum, warns and makes a serializable read instead. The second argument
+    /// of `read` is true for a serializable read.
     pub async fn read<T>(&self, read: impl AsyncFn(&mut Client, bool) -> Result<Response<T>, Status>) -> Result<T> {
         let mut connection = self.clone();
         tokio::select! {
@@ -274,7 +278,7 @@ impl MemberConnection {
         )]);
     }
 
-    /// Like [`MemberConnection::warn_of_stale`], if the member says so.
+    /// Warns that the data may be out of date, if the member reports that it has no working quorum.
     pub async fn warn_if_stale(&self) -> Result<()> {
         let identity = self
             .in_time(MonitorClient::new(self.channel.clone()).identity(IdentityRequest { checks_reads: true }))
@@ -333,18 +337,18 @@ async fn explain_closed(members: &ClusterEndpoints, endpoint: &str) -> anyhow::E
     )
 }
 
-/// Whether a stream has ended because its token expired, or its user is missing, deleted or no longer root.
+/// Returns true if a stream has ended because its token expired, or its user is missing, deleted or no longer root.
 pub fn is_auth_error(status: &Status) -> bool {
     let codes = [Code::Unauthenticated, Code::FailedPrecondition, Code::PermissionDenied, Code::InvalidArgument];
     codes.contains(&status.code())
 }
 
-/// Whether a call was refused for its token, so that it is safe to repeat after a new login.
+/// Returns true if a call was refused for its token, so that it is safe to repeat after a new login.
 pub fn has_stale_token(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
 }
 
-/// Whether the connection failed, and not the member. Only transport errors have a source.
+/// Returns true if the connection failed, and not the member. Only transport errors have a source.
 pub fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }

@@ -1,6 +1,6 @@
 //! The client of a cluster: its connection, the flags that describe it, and its output for people.
 //!
-//! The commands use it. So does a founding member, which applies its policy file over a connection to itself.
+//! The commands use it. So does an initial member, which applies its policy file over a connection to itself.
 
 pub mod access;
 pub mod backups;
@@ -41,7 +41,7 @@ pub fn print(text: &str) -> Result<()> {
     }
 }
 
-/// The exit code of a command that has printed its result, or why it failed.
+/// Returns the exit code of a command that has already printed its result or its error.
 pub fn exit_code(has_succeeded: bool) -> ExitCode {
     if has_succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -52,11 +52,12 @@ pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     runtime.block_on(work)
 }
 
+/// Returns the path in an environment variable, or `None` if the variable is unset or empty.
 pub fn path_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Kuorum's directory among the user's caches. `None` if the user has no home.
+/// Returns Kuorum's directory in the user's cache directory, or `None` if the user has no home.
 pub fn user_cache_dir() -> Option<PathBuf> {
     let caches = path_variable("XDG_CACHE_HOME").or_else(|| Some(path_variable("HOME")?.join(".cache")));
     Some(caches?.join("kuorum"))

@@ -30,7 +30,9 @@ pub fn say(text: &str) {
 }
 
 pub fn warn(warnings: &[String]) {
-    warnings.iter().for_each(|warning| say(&format!("warning: {warning}")));
+    for warning in warnings {
+        say(&format!("warning: {warning}"));
+    }
 }
 
 /// Writes a line for people.
@@ -79,10 +81,12 @@ pub fn headed_table(headings: &[&str], rows: impl Iterator<Item = Vec<String>>) 
 
 /// Writes rows of equal length as a table.
 pub fn table(rows: Vec<Vec<String>>) {
-    table_lines(rows).iter().for_each(|text| line(text));
+    for text in table_lines(rows) {
+        line(&text);
+    }
 }
 
-/// The lines of [`table`], one for each row.
+/// Returns the lines of [`table`], one for each row.
 pub fn table_lines(rows: Vec<Vec<String>>) -> Vec<String> {
     let rows: Vec<Vec<String>> = rows.into_iter().map(|row| row.iter().map(|cell| sanitize(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
@@ -99,7 +103,7 @@ pub fn table_lines(rows: Vec<Vec<String>>) -> Vec<String> {
     rows.iter().map(text).collect()
 }
 
-/// Microseconds as milliseconds, with two decimals.
+/// Formats microseconds as milliseconds, with two decimals.
 pub fn millis_text(micros: u64) -> String {
     format!("{}.{:02} ms", micros / 1_000, micros % 1_000 / 10)
 }
@@ -116,7 +120,7 @@ pub fn status_of<'a>(statuses: &'a [PluginStanding], name: &str, revision: u64) 
     statuses.iter().find(|status| status.name == name && status.revision == revision)
 }
 
-/// A key as `--kv-read` takes it.
+/// Formats a key as `--kv-read` takes it: as text, or else as `hex:00ff`.
 pub fn key_text(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.starts_with("hex:") && !text.contains(char::is_control) => text.to_owned(),
@@ -124,13 +128,13 @@ pub fn key_text(key: &[u8]) -> String {
     }
 }
 
-/// Prefixes as text. The empty one stands for all keys.
+/// Formats a list of prefixes. The empty prefix stands for all keys.
 pub fn prefixes_text(prefixes: &[Bytes]) -> String {
     let text = |prefix: &Bytes| if prefix.is_empty() { "all keys".to_owned() } else { key_text(prefix) };
     if prefixes.is_empty() { "nothing".to_owned() } else { prefixes.iter().map(text).collect::<Vec<_>>().join(" ") }
 }
 
-/// A member's name, or its id if it has no name.
+/// Returns a member's name, or its id if it has no name.
 pub fn member_label(id: u64, name: &str, is_learner: bool) -> String {
     let name = if name.is_empty() { format!("{id:x}") } else { name.to_owned() };
     if is_learner { format!("{name} (learner)") } else { name }

@@ -21,7 +21,7 @@ use super::tls::CHECK_TLS_FLAGS;
 /// A member may need a second to find that its leader has no quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// How many URLs are asked that only the answers name.
+/// The most URLs to ask that are not in `--endpoints`, and that only the answers name.
 const UNNAMED_MAX: usize = 32;
 
 pub struct Probe {
@@ -31,13 +31,13 @@ pub struct Probe {
 
 pub enum Answer {
     Serves(MemberState),
-    /// It leaves all other requests unanswered.
+    /// The member waits to start, and leaves all other requests unanswered.
     Waits(MemberState),
-    /// It may be paused, cut off, or wait with an older build.
+    /// No response came in time. The member may be paused, cut off, or waiting to start with an older build.
     Silent,
-    /// It listens, but TLS fails. The text names the endpoint, the reason and the remedy.
+    /// The member listens, but TLS fails. The text names the endpoint, the reason and the remedy.
     TlsFailed(String),
-    /// It is down, or does not know the request.
+    /// The member is down, or does not know the request.
     Failed,
 }
 
@@ -86,7 +86,7 @@ async fn ask_further(members: &ClusterEndpoints, probes: &[Probe], mut urls: Vec
     ask_all(members, &urls).await
 }
 
-/// The state of each member once, since several URLs may lead to it.
+/// Returns the state of each member once, since several URLs may lead to it.
 pub fn states(probes: &[Probe]) -> Vec<MemberState> {
     let mut states: Vec<MemberState> = Vec::new();
     for state in probes.iter().filter_map(Probe::state) {
@@ -110,8 +110,8 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Answer {
     }
 }
 
-/// Explains a failed request, if TLS is its cause. A TLS port closes a plain connection without a word, so only a
-/// handshake shows that.
+/// Explains a failed request, if TLS is its cause. A TLS port closes a plain connection without a response, so only
+/// a handshake shows that the port needs TLS.
 async fn tls_failure(members: &ClusterEndpoints, url: &str, error: &anyhow::Error) -> Option<String> {
     let Some(address) = url.strip_prefix("http://") else {
         let reason = tls::failure_in(error)?;

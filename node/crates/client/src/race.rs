@@ -10,15 +10,16 @@ use tokio::time::sleep;
 const HEAD_START: Duration = Duration::from_millis(200);
 /// How long a better answer is awaited after the first one.
 const GRACE: Duration = Duration::from_millis(1_500);
-/// The same for endpoints that an answer names. They start then, and may need two seconds for a member that is cut off.
+/// How long a better answer is awaited if the first one names further endpoints. Those start only then, and may need
+/// two seconds for a member that is cut off.
 const NAMED_GRACE: Duration = Duration::from_millis(2_500);
 
 /// The answer of an endpoint.
 pub trait Candidate {
-    /// Whether no other endpoint can be better.
+    /// Returns true if no other endpoint can be better.
     fn is_good(&self) -> bool;
 
-    /// Further endpoints to try, if it is not good.
+    /// Returns further endpoints to try if this answer is not good.
     fn others(&self) -> Vec<String> {
         Vec::new()
     }
@@ -31,13 +32,14 @@ pub struct Finish<T> {
 }
 
 impl<T> Finish<T> {
-    /// The first answer, or the failure of every endpoint in one line.
+    /// Returns the first answer. Without any, the error has the failure of every endpoint in one line.
     pub fn first(self) -> Result<T> {
         self.answers.into_iter().next().ok_or_else(|| anyhow!("{}", self.failures.join("; ")))
     }
 }
 
-/// Returns at the first good answer. `attempt` must end by itself.
+/// Calls `attempt` for the endpoints, each a little later than the one before. Returns at the first good answer, when
+/// all attempts have ended, or a grace period after the first answer. `attempt` must have its own timeout.
 pub async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str) -> Result<T>) -> Finish<T> {
     let mut urls = endpoints.to_vec();
     let mut outcomes = Vec::new();
@@ -45,8 +47,11 @@ pub async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str
     let begin = async |number: usize, url: String| (number, attempt(&url).await);
     let mut grace = None;
     loop {
-        for url in urls.iter().skip(outcomes.len()).take(if grace.is_some() { usize::MAX } else { 1 }) {
+        // During the grace period, no time is left for head starts.
+        let start_count = if grace.is_some() { usize::MAX } else { 1 };
+        for url in urls.iter().skip(outcomes.len()).take(start_count) {
             running.push(begin(outcomes.len(), url.clone()));
+            // This outcome stays if the race ends before the attempt does.
             outcomes.push(Err(anyhow!("{url} did not answer in time")));
         }
         let (number, outcome) = tokio::select! {

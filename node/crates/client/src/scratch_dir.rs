@@ -31,7 +31,7 @@ const LABEL: &str = "label";
 pub const KEPT_DAYS_MAX: u64 = 7;
 /// Another thread may still create files in a directory that is being removed.
 const REMOVAL_ATTEMPTS_MAX: usize = 20;
-/// More than any text of [`proof`].
+/// The most bytes to read from a lock file. Every text of [`proof`] is shorter.
 const PROOF_BYTES_MAX: u64 = 128;
 
 /// The roots of this process's directories that are to be removed.
@@ -83,7 +83,7 @@ impl ScratchDir {
         Ok(())
     }
 
-    /// Has a kept directory removed on drop.
+    /// Marks a kept directory for removal on drop.
     pub fn discard(&mut self) {
         TEMPORARY.lock().push(self.root().to_owned());
     }
@@ -126,7 +126,7 @@ fn lock_new(root: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// The content of the lock file. It fits no copy of the directory, and no renamed one.
+/// Returns the content of the lock file. A copied or renamed directory does not match it.
 fn proof(root: &Path) -> io::Result<String> {
     let name = root.file_name().unwrap_or_default().display();
     Ok(format!("Kuorum's temporary directory {name}, inode {}\n", fs::symlink_metadata(root)?.ino()))
@@ -136,12 +136,12 @@ fn label_hash(label: &str) -> String {
     hex(&Sha256::digest(label))
 }
 
-/// Whether a directory has a label that has not expired.
+/// Returns true if a directory has a label that has not expired.
 fn is_kept(root: &Path) -> bool {
     has_expired(&root.join(LABEL)).is_ok_and(|has_expired| !has_expired)
 }
 
-/// Whether a file was last written over [`KEPT_DAYS_MAX`] ago.
+/// Returns true if a file was last written over [`KEPT_DAYS_MAX`] ago.
 pub fn has_expired(file: &Path) -> io::Result<bool> {
     let age = fs::metadata(file)?.modified()?.elapsed().unwrap_or_default();
     Ok(age >= Duration::from_secs(KEPT_DAYS_MAX * 86_400))

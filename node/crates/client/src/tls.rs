@@ -15,13 +15,13 @@ pub(crate) const CHECK_TLS_FLAGS: &str = "check the member's certificate, and --
 
 pub struct ClientTls {
     pub tls: SecurityConfig,
-    /// Whether endpoints without a scheme use TLS.
+    /// True if endpoints without a scheme use TLS.
     pub uses_tls: bool,
 }
 
 impl ClientTls {
-    /// The URL of an endpoint. Adds the scheme if it is missing. Drops a user and a password: they are never sent, and
-    /// reports repeat the URL.
+    /// Returns the URL of an endpoint. Adds the scheme if it is missing. Drops a user and a password: they are never
+    /// sent, and reports repeat the URL.
     pub fn url(&self, endpoint: &str) -> String {
         let default_scheme = if self.uses_tls { "https" } else { "http" };
         let (scheme, location) = endpoint.split_once("://").unwrap_or((default_scheme, endpoint));

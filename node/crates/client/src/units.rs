@@ -13,7 +13,7 @@ pub fn size(text: &str) -> Result<u64, &'static str> {
     bytes.ok_or("expected bytes, or a whole number of KiB, MiB, GiB or TiB")
 }
 
-/// A duration in its two largest units.
+/// Formats a duration in its two largest units.
 pub fn time_text(seconds: u64) -> String {
     let days = seconds / 86_400;
     let hours = seconds / 3_600 % 24;

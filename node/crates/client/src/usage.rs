@@ -50,7 +50,7 @@ pub fn redact(text: &str) -> String {
     format!("{}{}", kuorum_base::logging::escaped(&head), if head == text { "" } else { "..." })
 }
 
-/// The command, flag or value that is most similar to the mistyped one.
+/// Returns the command, flag or value that is most similar to the mistyped one.
 pub fn suggestion(error: &clap::Error) -> Option<String> {
     let kinds = [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
     match kinds.into_iter().find_map(|kind| error.get(kind))? {

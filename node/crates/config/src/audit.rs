@@ -23,7 +23,7 @@ pub struct AuditRule {
     pub user: Option<String>,
     /// The call names keys with this prefix.
     pub prefix: Option<String>,
-    /// Whether the call was refused, or failed.
+    /// Says whether the call was refused, or failed.
     pub is_refused: Option<bool>,
     /// The sampling rate: one in this many matching calls is logged.
     pub one_in: u64,

@@ -17,7 +17,7 @@ const IGNORED: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIF
 struct Variable<'a> {
     name: &'a str,
     text: &'a str,
-    /// Whether it only adds to the gates of another source.
+    /// True if the value only adds to the gates of another source.
     is_optional: bool,
 }
 

@@ -89,7 +89,7 @@ const SAMPLE_KEYS: [&str; 4] = ["discovery", "discovery-proxy", "discovery-fallb
 
 /// A smaller number was meant as seconds, not nanoseconds: this many seconds are three years.
 const DURATION_NS_MIN: i64 = 100_000_000;
-/// The same threshold for etcd's keys, for some of which a few milliseconds are a sensible value.
+/// The smallest duration without a unit for etcd's keys. For some of them, a few milliseconds are a sensible value.
 const ETCD_DURATION_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings> {
@@ -281,7 +281,7 @@ impl ConfigFileReader<'_> {
                 format!("{key:?} is not a section, and {inner} in it would have no effect; write {TLS_SECTIONS}");
             return Err(self.refuse(value.line, &cause));
         }
-        // Ignoring a skip flag makes a member stricter, so it is no error.
+        // Ignoring a skip flag makes a member stricter, so it is not an error.
         let flag = tls_flag(&name).filter(|flag| !flag.contains("skip-"));
         if flag.is_some_and(|flag| is_enabled(value) && !self.settings.is_changed(flag)) {
             return Err(self.refuse(value.line, &format!("{key} has no effect here; put it below {TLS_SECTIONS}")));
@@ -330,7 +330,7 @@ fn normalize_key(key: &str) -> String {
     name.trim_start_matches(|letter: char| !letter.is_alphanumeric()).trim_start_matches("etcd-").to_owned()
 }
 
-/// Whether ignoring this flag would weaken security or auditing.
+/// Returns true if ignoring this flag would weaken security or auditing.
 fn is_security_flag(name: &str) -> bool {
     let groups = flags::GROUPS.iter().filter(|group| matches!(group.title, "Security" | "Auth" | "Audit"));
     let is_in_group = groups.flat_map(|group| group.flags).any(|flag| flag.name == name && !name.contains("skip-"));

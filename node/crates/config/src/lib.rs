@@ -120,11 +120,11 @@ pub const NOTIFY_BUMP: u64 = 1_000_000_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
-    /// Whether the member joins, rejoins and leaves its cluster without an operator.
+    /// True if the member joins, rejoins and leaves its cluster without an operator.
     pub auto_join: bool,
     /// A file that lists the members which the cluster should keep. It needs `auto_join`.
     pub desired_members: Option<PathBuf>,
-    /// Whether the member stays a learner.
+    /// True if the member stays a learner.
     pub is_standby: bool,
     /// Leadership moves to the healthy voter with the highest priority.
     pub leader_priority: u32,
@@ -132,7 +132,7 @@ pub struct Options {
     pub prioritized: Vec<String>,
     /// How much `--force-new-cluster` raises the revision. Above 0, all earlier revisions count as compacted.
     pub force_bump_revision: u64,
-    /// Whether a bump grows until it passes all revisions of earlier recoveries: `--notify-clients` without
+    /// True if a bump grows until it passes all revisions of earlier recoveries: `--notify-clients` without
     /// `--bump-revision`.
     pub has_automatic_bump: bool,
     /// The value of `--backup-to`. A directory is in [`BackupConfig::dir`] too.
@@ -142,10 +142,10 @@ pub struct Options {
     /// The policy file with the entry of the plugin that `--restore-from` names. `None` stands for
     /// `--initial-policies`.
     pub restore_settings: Option<PathBuf>,
-    /// Whether write batches and watch turns have small limits. Only for Kuorum's own tests.
+    /// True if write batches and watch turns have small limits. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_small_limits: bool,
-    /// Whether background work runs at normal priority. Only for Kuorum's own tests.
+    /// True if background work runs at normal priority. Only for Kuorum's own tests.
     #[doc(hidden)]
     pub test_normal_priority: bool,
 }
@@ -172,7 +172,7 @@ pub struct MemberConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowMode {
     TakeOver,
-    /// It waits for etcd to start again.
+    /// The member waits for etcd to start again.
     FollowOnly,
 }
 
@@ -200,7 +200,7 @@ pub struct ClusterConfig {
     /// Sorted and without duplicates, like every list of URLs here.
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// Whether a member without data joins a running cluster. Ignored if the member has data.
+    /// True if a member without data joins a running cluster. Ignored if the member has data.
     pub joins_existing: bool,
     /// Remove all other members from an existing data directory and continue as a single-member cluster.
     pub force_new: bool,
@@ -263,11 +263,11 @@ pub struct HttpConfig {
     pub cors: BTreeSet<String>,
     /// Allowed `Host` headers; `*` or an empty name allows all.
     pub host_whitelist: BTreeSet<String>,
-    /// Whether the JSON gateway at `/v3/*` is served.
+    /// True if the JSON gateway at `/v3/*` is served.
     pub gateway: bool,
-    /// Whether `/debug/pprof/` is served.
+    /// True if `/debug/pprof/` is served.
     pub profiles: bool,
-    /// Whether `/console/` is served.
+    /// True if `/console/` is served.
     pub console: bool,
     pub metrics: MetricsDetail,
 }
@@ -316,7 +316,7 @@ pub struct AuthConfig {
     pub tokens: TokenConfig,
     /// 4 to 31.
     pub bcrypt_cost: u32,
-    /// Whether a client without a token is authenticated by its certificate's common name.
+    /// True if a client without a token is authenticated by its certificate's common name.
     pub names_by_certificate: bool,
 }
 
@@ -377,7 +377,7 @@ pub struct RestoreConfig {
     /// Revisions to skip. All earlier ones are marked compacted, so that no client mistakes an old revision for a new
     /// one.
     pub bump_revision: u64,
-    /// Whether the plugins and the quota are left out.
+    /// True if the plugins and the quota are left out.
     pub without_policy: bool,
 }
 
@@ -390,7 +390,7 @@ pub enum RestoreMoment {
     Time(u64),
 }
 
-/// Like [`parse_with_options`], but refuses the flags that set [`Options`].
+/// Parses the command line and the environment. Unlike [`parse_with_options`], refuses the flags that set [`Options`].
 pub fn parse(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (String, String)>,

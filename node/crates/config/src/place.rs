@@ -65,7 +65,7 @@ pub enum Service {
 }
 
 impl Place {
-    /// A text without `SCHEME://` is a path. The error is a sentence.
+    /// Parses a backup URL. A text without `SCHEME://` is a path. The error is a message for the user.
     pub fn parse(source: &Path) -> Result<Self, String> {
         let Some((scheme, rest)) = split_scheme(source) else { return Ok(Self::Directory(source.to_owned())) };
         let text = source.to_string_lossy().into_owned();
@@ -101,7 +101,7 @@ impl Place {
         Ok(Self::Url(BackupUrl { text, service, parameters }))
     }
 
-    /// Like [`Self::parse`], for a place to write to. A mistyped URL must not pass for a relative path there.
+    /// Parses a place to write to. A mistyped URL must not pass for a relative path there.
     pub(super) fn parse_destination(text: &str) -> Result<Self, String> {
         match Self::parse(Path::new(text))? {
             Self::Directory(_) if split_scheme(Path::new(text)).is_none() && looks_like_url(text) => {

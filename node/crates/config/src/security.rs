@@ -34,7 +34,7 @@ pub struct SecurityConfig {
     pub names: Vec<String>,
     /// The allowed host names and IP addresses, one of which must be a SAN. Empty allows all.
     pub hosts: Vec<String>,
-    /// Whether the source address of an incoming connection must match its certificate's SANs, if it has any.
+    /// True if the source address of an incoming connection must match its certificate's SANs, if it has any.
     pub checks_address: bool,
     /// The source address of outgoing connections. `None` lets the OS choose.
     pub calls_from: Option<IpAddr>,
@@ -185,7 +185,7 @@ fn local_address(settings: &mut Settings) -> Option<IpAddr> {
     address
 }
 
-/// Whether TLS 1.2 and TLS 1.3 are disabled.
+/// Returns whether TLS 1.2 is disabled, and whether TLS 1.3 is.
 fn versions_off(settings: &Settings) -> Result<(bool, bool)> {
     let [min, max] = ["tls-min-version", "tls-max-version"].map(|name| settings.text(name));
     if let Some(version) = [min, max].into_iter().find(|version| !matches!(*version, "" | "TLS1.2" | "TLS1.3")) {

@@ -67,7 +67,7 @@ impl Settings {
         self.put(flag, value);
     }
 
-    /// Whether `--feature-gates` names this gate.
+    /// Returns true if `--feature-gates` names this gate.
     pub(super) fn names_gate(&self, gate: &str) -> bool {
         matches!(self.values.get("feature-gates"), Some(FlagValue::Gates(named)) if named.has(gate))
     }
@@ -76,12 +76,12 @@ impl Settings {
         self.warnings.push(Warning { message: message.into(), fields });
     }
 
-    /// Whether the flag was set, even to its default.
+    /// Returns true if the flag was set, even to its default.
     pub(super) fn is_set(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
 
-    /// Whether the flag was set to something other than its default.
+    /// Returns true if the flag was set to something other than its default.
     pub(super) fn is_changed(&self, name: &str) -> bool {
         self.values.get(name).is_some_and(|value| *value != default(find_flag(name)))
     }

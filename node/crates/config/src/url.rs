@@ -59,7 +59,7 @@ impl Url {
         Some(SocketAddr::new(ip, self.port))
     }
 
-    /// Whether both name the same endpoint, `localhost` and 127.0.0.1 being one host.
+    /// Returns true if two URLs name the same endpoint. `localhost` and 127.0.0.1 count as one host.
     pub fn is_same_endpoint(&self, other: &Self) -> bool {
         let is_same_address = self.socket_address().is_some_and(|address| other.socket_address() == Some(address));
         self.text == other.text || (self.scheme == other.scheme && is_same_address)
@@ -69,7 +69,7 @@ impl Url {
         Self::read(text).map_err(|error| error.to_string())
     }
 
-    /// Like [`Url::parse`], whose error type is public and must stay.
+    /// Parses a URL with a typed error. [`Url::parse`] is public, so its error must stay a `String`.
     pub(super) fn read(text: &str) -> Result<Self, UrlError> {
         let text = text.trim();
         let (scheme, rest) = split_scheme(text)?;
@@ -93,7 +93,7 @@ impl fmt::Display for Url {
     }
 }
 
-/// Why a text is no URL. Each case has the text.
+/// The reason why a text is not a valid URL. Each case has the text.
 #[derive(Debug)]
 pub(super) enum UrlError {
     Scheme(String),

@@ -86,7 +86,8 @@ mod tests {
     #[test]
     fn the_first_flags_exist_and_the_other_forms_stand_last() {
         let text = full();
-        let place = |name: &str| text.find(&format!("\n  --{name} '")).unwrap_or_else(|| panic!("--{name} is no flag"));
+        let place =
+            |name: &str| text.find(&format!("\n  --{name} '")).unwrap_or_else(|| panic!("--{name} is not a flag"));
         let last = FIRST_FLAGS.map(|flag| place(flag.name)).into_iter().fold(place("plugin-dirs"), usize::max);
         assert!(OTHER_FORMS.into_iter().all(|name| (last..place("max-wals")).contains(&place(name))), "{text}");
     }

@@ -75,7 +75,7 @@ fn config(settings: &mut Settings) -> Result<Config> {
     }
     let compaction = compaction(settings)?;
     let gates = gates(settings)?;
-    let upkeep = upkeep(settings)?;
+    let maintenance = maintenance(settings)?;
     let auth = auth::auth(settings)?;
     let audit = audit::audit(settings)?;
     let member = member(settings)?;
@@ -90,7 +90,7 @@ fn config(settings: &mut Settings) -> Result<Config> {
         grpc: grpc(settings),
         http: http(settings),
         compaction,
-        upkeep,
+        upkeep: maintenance,
         auth,
         audit,
         tls,
@@ -265,7 +265,7 @@ fn cluster(settings: &mut Settings) -> Result<ClusterConfig> {
         token,
         advertise_peer_urls,
         advertise_client_urls,
-        // A standby founds no empty cluster.
+        // A standby never bootstraps an empty cluster.
         joins_existing: settings.text("initial-cluster-state") == "existing"
             || (settings.bool("standby") && settings.text("restore-from").is_empty()),
         force_new: settings.bool("force-new-cluster"),
@@ -431,7 +431,7 @@ fn gates(settings: &mut Settings) -> Result<FeatureGates> {
     Ok(FeatureGates { lease_checkpoint_persist: false, ..gates })
 }
 
-fn upkeep(settings: &Settings) -> Result<UpkeepConfig> {
+fn maintenance(settings: &Settings) -> Result<UpkeepConfig> {
     let hash_check = settings.duration("compact-hash-check-time");
     if hash_check <= 0 {
         let text = duration::text(hash_check);
@@ -487,7 +487,7 @@ pub(super) fn bump_revision(settings: &Settings) -> Result<u64> {
     Ok(bump_revision)
 }
 
-fn restore_moment(settings: &Settings) -> Result<RestoreMoment> {
+fn restore_point(settings: &Settings) -> Result<RestoreMoment> {
     let (revision, time) = (settings.unsigned("restore-revision"), settings.text("restore-time"));
     match (i64::try_from(revision), time) {
         (Ok(0), "") => Ok(RestoreMoment::Newest),
@@ -539,7 +539,7 @@ fn restore(settings: &Settings) -> Result<Option<RestoreConfig>> {
     }
     Ok(Some(RestoreConfig {
         file: place.into_path(),
-        moment: restore_moment(settings)?,
+        moment: restore_point(settings)?,
         cluster,
         skip_hash_check: settings.bool("skip-hash-check"),
         identity: settings.path("restore-identity"),

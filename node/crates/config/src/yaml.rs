@@ -284,7 +284,7 @@ impl YamlNode {
         }
     }
 
-    /// Whether both are the same scalar, or one is an alias of the other.
+    /// Returns true if two nodes are the same scalar, or one is an alias of the other.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         match (&*self.value, &*other.value) {
             (Yaml::Plain(one) | Yaml::Quoted(one), Yaml::Plain(other) | Yaml::Quoted(other)) => one == other,

@@ -190,7 +190,7 @@ impl TlsCredentials {
         all.into_iter().filter_map(|(role, file, certificate)| Some((role, file, certificate?.clone()))).collect()
     }
 
-    /// Whether the source address of an incoming connection must match the SANs of its certificate.
+    /// Returns true if the source address of an incoming connection must match the SANs of its certificate.
     pub fn checks_address(&self) -> bool {
         self.0.settings.checks_address
     }
@@ -221,7 +221,7 @@ impl TlsCredentials {
         self.client_config(protocols, false)
     }
 
-    /// Like [`Self::for_outgoing`] without ALPN, but trusts the OS's CAs in addition to those of the CA file.
+    /// Returns settings for outgoing connections without ALPN. They trust the OS's CAs and those of the CA file.
     pub fn for_outgoing_with_system_cas(&self) -> Arc<ClientConfig> {
         self.client_config(&[], true)
     }
@@ -289,7 +289,7 @@ impl TlsCredentials {
                 *self.0.loaded.write() = Arc::new(loaded);
             }
             Err(message) => match last_error {
-                // Warn only at the second failure: a certificate and its key are rarely replaced at the same moment.
+                // Warn only at the second failure: a certificate and its key are rarely replaced at the same time.
                 Some(before) if before.message == message => {
                     if !std::mem::replace(&mut before.is_logged, true) {
                         warn!("new certificates can't be used; the previous ones stay in use", error = message);

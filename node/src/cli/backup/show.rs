@@ -29,7 +29,7 @@ struct MemberReports {
     lineage: Vec<BackupCluster>,
 }
 
-/// The pieces after the newest backup of a branch.
+/// The tail segments after the newest backup of a branch.
 struct ShownTail {
     /// `None` in the list of a member, which has one branch.
     branch: Option<u64>,
@@ -52,7 +52,7 @@ impl ShownTail {
         json!({ "history": branch, "pieces": segments, "bytes": bytes, "revision": revision, "taken": taken })
     }
 
-    /// `names` has the value of `--cluster` for each branch.
+    /// Describes how far the tail reaches. `names` has the value of `--cluster` for each branch.
     fn sentence(&self, names: &BTreeMap<u64, u64>) -> String {
         let BackupTail { pieces: segments, bytes, revision, taken_ms } = self.tail;
         let name = self.branch.and_then(|branch| names.get(&branch)).filter(|_| names.len() > 1);
@@ -65,10 +65,15 @@ impl ShownTail {
 }
 
 impl MemberReports {
+    /// Adds the report of one member. `prefix` goes before each of its problems.
     fn add(&mut self, listed: &BackupListResponse, prefix: &str) {
-        let prefixed = |text: &str| (!text.is_empty()).then(|| format!("{prefix}{text}"));
-        self.delays.extend(prefixed(&listed.trouble).filter(|_| listed.trouble != listed.loss));
-        self.losses.extend(prefixed(&listed.loss));
+        // Without another problem, `trouble` repeats the text of `loss`.
+        if !listed.trouble.is_empty() && listed.trouble != listed.loss {
+            self.delays.push(format!("{prefix}{}", listed.trouble));
+        }
+        if !listed.loss.is_empty() {
+            self.losses.push(format!("{prefix}{}", listed.loss));
+        }
         self.held = self.held.max(listed.held);
         if self.lineage.is_empty() {
             self.lineage = listed.lineage.iter().rev().cloned().collect();
@@ -77,6 +82,7 @@ impl MemberReports {
     }
 }
 
+/// Prints the backups of a target that the command has listed itself.
 pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
     list_with(inventory, MemberReports::default(), format);
     if inventory.items.is_empty() && format != BackupFormat::Json {
@@ -87,15 +93,11 @@ pub(super) fn list(inventory: &Inventory, format: BackupFormat) {
     }
 }
 
+/// Prints backups, followed by their tails, gaps and problems.
 fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat) {
     let items = &inventory.items;
+    let problems = problems(inventory, &reports);
     let gaps = [inventory.gaps(), reports.gaps].concat();
-    let delays = reports.delays.into_iter().map(|delay| ("There is no new backup", delay));
-    let losses = reports.losses.iter().map(|loss| ("The target has lost backups", loss.clone()));
-    let refusal = super::refusal_of(inventory).map(|refusal| ("A restore of the newest backup is refused", refusal));
-    let corrupt = inventory.found_corrupt().into_iter();
-    let corrupt = corrupt.map(|id| ("A member's verification failed", format!("backup {id} is corrupt")));
-    let problems: Vec<(&str, String)> = delays.chain(losses).chain(corrupt).chain(refusal).collect();
     let of_member = reports.tail.map(|tail| ShownTail { branch: None, tail });
     let tails: Vec<ShownTail> = inventory.tails.iter().filter_map(ShownTail::of).chain(of_member).collect();
     let clusters = [inventory.all_branches.summaries(), reports.lineage].concat();
@@ -107,7 +109,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
             "held": reports.held,
-        "moved": Vec::from_iter(inventory.moves.iter().map(ToString::to_string)),
+            "moved": Vec::from_iter(inventory.moves.iter().map(ToString::to_string)),
             "clusters": Vec::from_iter(clusters.iter().map(|cluster| cluster_json(cluster, inventory))),
         }));
         return;
@@ -115,9 +117,15 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     print_table(inventory, &clusters);
     print_clusters(&clusters);
     let names = inventory.cluster_names();
-    tails.iter().for_each(|tail| output::say(&tail.sentence(&names)));
-    gaps.iter().for_each(|gap| output::say(&format!("There is a gap: {gap}")));
-    problems.iter().for_each(|(label, text)| output::say(&format!("{label}: {text}")));
+    for tail in &tails {
+        output::say(&tail.sentence(&names));
+    }
+    for gap in &gaps {
+        output::say(&format!("There is a gap: {gap}"));
+    }
+    for (label, text) in &problems {
+        output::say(&format!("{label}: {text}"));
+    }
     // With one cluster, the refusal has said it.
     if names.len() > 1 {
         for moved in &inventory.moves {
@@ -131,6 +139,24 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             reports.held
         ));
     }
+}
+
+/// Returns the problems of the backups, each as a label for people and a text.
+fn problems(inventory: &Inventory, reports: &MemberReports) -> Vec<(&'static str, String)> {
+    let mut problems = Vec::new();
+    for delay in &reports.delays {
+        problems.push(("There is no new backup", delay.clone()));
+    }
+    for loss in &reports.losses {
+        problems.push(("The target has lost backups", loss.clone()));
+    }
+    for id in inventory.found_corrupt() {
+        problems.push(("A member's verification failed", format!("backup {id} is corrupt")));
+    }
+    if let Some(refusal) = super::refusal_of(inventory) {
+        problems.push(("A restore of the newest backup is refused", refusal));
+    }
+    problems
 }
 
 fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
@@ -193,7 +219,7 @@ fn cluster_json(cluster: &BackupCluster, inventory: &Inventory) -> Value {
         "revision": cluster.last_revision,
         "parent": parent,
     });
-    // A member's list names no pieces and no markers.
+    // A member's list names no tail segments and no markers.
     let objects = inventory.object_ids(cluster.history);
     if !objects.is_empty() {
         described["objects"] = json!(objects);
@@ -230,6 +256,7 @@ pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupList
     list_with(&inventory(shown), reports, format);
 }
 
+/// Builds an inventory from the backups that a member has listed.
 fn inventory(backups: Vec<Backup>) -> Inventory {
     let encrypted: BTreeMap<String, bool> =
         backups.iter().filter_map(|backup| Some((backup.id.clone(), backup.is_encrypted?))).collect();
@@ -318,8 +345,8 @@ fn item_json(item: &InventoryItem) -> Value {
 }
 
 fn gap(gap: &BackupGap) -> Value {
-    let moment = |backup: &ExistingBackup| json!({ "revision": backup.revision, "time": date::exact(backup.taken_ms) });
-    json!({ "from": moment(&gap.before), "to": moment(&gap.after) })
+    let point = |backup: &ExistingBackup| json!({ "revision": backup.revision, "time": date::exact(backup.taken_ms) });
+    json!({ "from": point(&gap.before), "to": point(&gap.after) })
 }
 
 fn hex(id: u64) -> String {

@@ -54,11 +54,11 @@ pub(in crate::cli) struct VerifyArgs {
 struct Findings {
     /// The id of the last backup that was restored, and the store that it gave.
     restored: Option<(String, RestoreSummary)>,
-    /// The objects that were read for that.
+    /// The objects that were read for that restore.
     route: Vec<ExistingBackup>,
-    /// Whether that is the newest state, and no object was passed over.
-    is_newest_sound: bool,
-    /// The reason why a restore would fail comes first.
+    /// True if the newest state was restored, and no object was skipped.
+    is_newest_intact: bool,
+    /// All faults. The reason why a restore would fail comes first.
     faults: Vec<Fault>,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn execute(mut arguments: VerifyArgs) -> Result<()> {
     let mut findings = Findings::default();
     let checked = match &arguments.for_member {
         Some(id) => arguments.check_for_member(id, &mut findings),
-        None if is_plugin(&arguments.dir) => arguments.check_server(&mut findings),
+        None if is_plugin(&arguments.dir) => arguments.check_plugin_target(&mut findings),
         None => arguments.check_directory(&mut findings),
     };
     match checked {
@@ -104,7 +104,7 @@ impl VerifyArgs {
         Ok(())
     }
 
-    fn check_server(&self, findings: &mut Findings) -> Result<()> {
+    fn check_plugin_target(&self, findings: &mut Findings) -> Result<()> {
         let copies = ScratchDir::within(&self.verify.work_dir())?;
         let mut target = LocalTarget::open(&self.dir, &self.plugin)?;
         let inventory = target.list()?;
@@ -120,7 +120,7 @@ impl VerifyArgs {
 
         match kuorum_backup::check_unread(target.target(), &findings.route, &self.verify.keys()?) {
             Err(failure) => findings.faults.push(failure),
-            Ok(faults) if !findings.is_newest_sound => findings.faults = faults,
+            Ok(faults) if !findings.is_newest_intact => findings.faults = faults,
             Ok(mut faults) => {
                 // Older backups may be in an archive class, or have a former key.
                 findings.faults.extend(faults.extract_if(.., |fault| fault.kind == FaultKind::Corrupt));
@@ -171,7 +171,7 @@ impl VerifyArgs {
         match self.restore(|| reader.open(route, request.point)) {
             Ok(summary) => {
                 findings.restored = Some((id, summary));
-                findings.is_newest_sound = is_direct;
+                findings.is_newest_intact = is_direct;
             }
             Err(error) => findings.faults.push(fault_of(&error)),
         }
@@ -192,24 +192,24 @@ impl VerifyArgs {
 }
 
 impl Findings {
-    /// The gravest kind of fault, and all faults on one line. `None` if the backups are intact.
+    /// Returns the most severe kind of fault, with all faults on one line. Returns `None` if the backups are intact.
     fn verdict(&self) -> Option<Fault> {
         let kind = self.faults.iter().map(|fault| fault.kind).max()?;
         let mut text = list(&self.faults);
-        if self.is_newest_sound {
+        if self.is_newest_intact {
             text = format!("the newest state restores, but other backups do not: {text}");
         }
 
         Some(Fault { kind, text })
     }
 
-    /// The end of the verdict's line.
+    /// Returns the advice that ends the verdict's line. It is empty unless all faults are corruption.
     fn remedy(&self) -> String {
         // A backup that only lacks its key must not be deleted.
         if self.faults.iter().any(|fault| fault.kind != FaultKind::Corrupt) {
             return String::new();
         }
-        format!("; {}; {COPY_AGAIN}", if self.is_newest_sound { NOT_NEEDED } else { NEW_CHAIN })
+        format!("; {}; {COPY_AGAIN}", if self.is_newest_intact { NOT_NEEDED } else { NEW_CHAIN })
     }
 
     fn print_json(&self, verdict: Option<&Fault>) {
@@ -255,7 +255,8 @@ fn fault_of(error: &anyhow::Error) -> Fault {
     }
 }
 
-/// The faults on one line. Each is named once, although the refusal and each increment repeat that of a base.
+/// Joins the faults into one line. Each is named once, although the refusal and each increment repeat the fault of
+/// their base.
 fn list(faults: &[Fault]) -> String {
     let mut seen = BTreeSet::new();
     let mut texts = Vec::from_iter(faults.iter().map(|fault| fault.text.clone()));
@@ -281,7 +282,7 @@ mod tests {
         assert_eq!(findings.verdict(), Some(Fault::corrupt("a is missing; b is corrupt")));
         assert!(findings.remedy().contains(NEW_CHAIN));
 
-        findings.is_newest_sound = true;
+        findings.is_newest_intact = true;
         assert!(!findings.remedy().contains(NEW_CHAIN));
 
         findings.faults.push(Fault { kind: FaultKind::KeyMissing, text: "c is encrypted".to_owned() });

@@ -32,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Upstream {
     members: ClusterEndpoints,
-    /// `None` after a failure: the next call tries all members.
+    /// The connection in use. It is `None` after a failure: the next call tries all members.
     connection: RefCell<Option<CheckedConnection>>,
 }
 
@@ -103,7 +103,7 @@ impl Upstream {
         Ok((responses.message().await?, responses))
     }
 
-    /// Moves on from a member that no longer serves, unless no other can be used.
+    /// Returns a connection to a member. Replaces a member that no longer serves, unless no other can be used.
     async fn connect(&self) -> Result<MemberConnection, Status> {
         let known = self.connection.borrow().clone();
         let connection = match known {

@@ -41,7 +41,8 @@ pub fn check(names: &AltNames, address: IpAddr) -> Result<()> {
     ))
 }
 
-/// Whether a DNS SAN matches this host. As in etcd, a wildcard must precede a dot, and matches any number of labels.
+/// Returns true if a DNS SAN matches this host. As in etcd, a wildcard must precede a dot, and matches any number of
+/// labels.
 fn san_matches(name: &str, host: &str) -> bool {
     match name.strip_prefix('*').filter(|domain| domain.starts_with('.')) {
         Some(domain) => host.ends_with(domain),

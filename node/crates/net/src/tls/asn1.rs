@@ -63,8 +63,8 @@ pub(super) fn time(value: AnyRef<'_>) -> Option<i64> {
         _ => return None,
     };
     let date = Date::from_calendar_date(century * 100 + i32::from(rest[0]), Month::try_from(rest[1]).ok()?, rest[2]);
-    let moment = date.ok()?.with_hms(rest[3], rest[4], rest.get(5).copied().unwrap_or(0)).ok()?;
-    Some(moment.assume_utc().unix_timestamp() - offset)
+    let date_time = date.ok()?.with_hms(rest[3], rest[4], rest.get(5).copied().unwrap_or(0)).ok()?;
+    Some(date_time.assume_utc().unix_timestamp() - offset)
 }
 
 fn two_digits(digits: &[u8]) -> Option<u8> {

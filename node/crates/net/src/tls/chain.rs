@@ -196,7 +196,7 @@ enum SignerRole {
     Root,
 }
 
-/// Whether two certificates represent the same CA, as cross-signed ones do. A path has each CA once.
+/// Returns true if two certificates represent the same CA, as cross-signed ones do. A path has each CA once.
 fn is_same_subject(one: &Certificate, other: &Certificate) -> bool {
     one.subject.der == other.subject.der && one.key_der == other.key_der && one.names() == other.names()
 }

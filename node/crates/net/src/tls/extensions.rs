@@ -118,7 +118,7 @@ impl Extensions {
         Some(true)
     }
 
-    /// Whether the extended key usage allows this one.
+    /// Returns true if the extended key usage allows `usage`.
     pub(super) fn allows(&self, usage: ObjectIdentifier) -> bool {
         let has = |usage: ObjectIdentifier| self.usages.iter().any(|oid| oid == usage.as_bytes());
         self.usages.is_empty() || has(usage) || has(rfc5280::ANY_EXTENDED_KEY_USAGE)

@@ -57,7 +57,7 @@ impl PrivateKey {
         })
     }
 
-    /// Whether this private key matches a certificate's public key.
+    /// Returns true if this private key matches a certificate's public key.
     pub(super) fn matches(&self, certificate: &Certificate) -> bool {
         let public = match self {
             Self::Rsa(key) => key.to_public_key().to_public_key_der(),

@@ -68,7 +68,7 @@ impl AltNames {
         self.ips.iter().any(|ip| ip.to_canonical() == address.to_canonical())
     }
 
-    /// Whether a SAN matches this host name or IP address.
+    /// Returns true if a SAN matches this host name or IP address.
     pub(super) fn matches_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         match bare.parse() {
@@ -203,7 +203,7 @@ impl Subtrees {
     }
 }
 
-/// Whether these bytes are an address and a mask whose ones all come first.
+/// Returns true if these bytes are an address and a mask whose ones all come first.
 fn is_network(bytes: &[u8]) -> bool {
     let mask = &bytes[bytes.len() / 2..];
     let mut bits =
@@ -211,7 +211,7 @@ fn is_network(bytes: &[u8]) -> bool {
     matches!(bytes.len(), 8 | 32) && bits.all(|bit| bit == 0)
 }
 
-/// Whether a name can be compared with constraints: it is empty, or has only labels of visible ASCII.
+/// Returns true if a name can be compared with constraints: it is empty, or has only labels of visible ASCII.
 fn is_domain(name: &str) -> bool {
     name.is_empty()
         || name.split('.').all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()))
@@ -224,7 +224,7 @@ fn is_within(name: &str, subtree: &str) -> bool {
     is_at_label && tail.eq_ignore_ascii_case(subtree)
 }
 
-/// Like [`is_within`], and also true for a wildcard that could match the subtree.
+/// Returns true if a name is within a subtree, or is a wildcard that could match a name in it.
 fn may_be_within(name: &str, subtree: &str) -> bool {
     let parents = name.split_once('.').zip(subtree.split_once('.'));
     is_within(name, subtree)

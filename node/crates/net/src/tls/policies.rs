@@ -41,7 +41,8 @@ impl CertificatePolicies {
     }
 }
 
-/// Whether the policies of a chain are valid. The chain begins with the leaf. The root's extensions do not count.
+/// Returns true if the policies of a chain are valid. The chain begins with the leaf. The root's extensions do not
+/// count.
 pub(super) fn are_valid(chain: &[&Certificate]) -> bool {
     let [leaf, intermediates @ .., _root] = chain else { return true };
     let any = ANY_POLICY.as_bytes().to_vec();

@@ -87,7 +87,7 @@ pub fn failure_in(error: &anyhow::Error) -> Option<String> {
     Some(error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), message))
 }
 
-/// Whether a handshake has failed because no trusted CA has signed the other side's certificate.
+/// Returns true if a handshake has failed because no trusted CA has signed the other side's certificate.
 pub fn is_unknown_ca(error: &io::Error) -> bool {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => true,

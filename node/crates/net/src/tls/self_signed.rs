@@ -22,7 +22,7 @@ const KEY_FILE: &str = "key.pem";
 pub(super) struct GeneratedCertificate {
     certificate: String,
     key: String,
-    /// Whether it was loaded from the data directory.
+    /// True if the certificate was loaded from the data directory.
     is_saved: bool,
 }
 

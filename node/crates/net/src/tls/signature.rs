@@ -187,7 +187,8 @@ impl PublicKey {
         }
     }
 
-    /// Whether TLS 1.3 allows this algorithm with this key. It ties each curve to one hash, and has no PKCS#1 v1.5.
+    /// Returns true if TLS 1.3 allows this algorithm with this key. It ties each curve to one hash, and has no PKCS#1
+    /// v1.5.
     pub(super) fn fits_tls13(&self, algorithm: Algorithm) -> bool {
         matches!(
             (self, algorithm),

@@ -86,7 +86,7 @@ impl TrustPolicy {
         })
     }
 
-    /// Whether a CA file is set, so that clients must present a certificate.
+    /// Returns true if a CA file is set, so that clients must present a certificate.
     pub(super) fn has_ca_file(&self) -> bool {
         self.roots.is_some()
     }

@@ -155,7 +155,7 @@ struct StateFile {
     unmarked: Vec<UsedTarget>,
 }
 
-/// What this member knows about the content of a backup in the target.
+/// This member's knowledge of the content of a backup in the target.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ReadBack {

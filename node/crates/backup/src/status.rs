@@ -42,7 +42,7 @@ pub struct BackupRequest {
 /// The backup that an operator's request got, and the number of held backups that the request released.
 type BackupOutcome = Result<(TakenBackup, u32), BackupError>;
 
-/// What an operator agrees to with the `--accept-*` flags of `kuorum backup now`.
+/// The consent that an operator gives with the `--accept-*` flags of `kuorum backup now`.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct Consent {
     /// The lost backups are no longer reported.

@@ -120,7 +120,7 @@ pub(crate) struct BackupWriter<'a> {
     on_progress: &'a dyn Fn() -> bool,
 }
 
-/// What is known about an upload, even about a failed one.
+/// The facts of an upload, even of a failed one.
 #[derive(Default)]
 pub(crate) struct UploadRecord {
     /// True if the upload has begun, so that the target may have a partial backup.

@@ -49,7 +49,7 @@ pub(super) struct Verifier {
     spent_since_ms: u64,
 }
 
-/// What this member knows about the checks of the newest chain.
+/// The results of the checks of the newest chain.
 #[derive(Default)]
 struct NewestChain {
     /// The id of the chain's full backup.

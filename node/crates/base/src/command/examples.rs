@@ -38,7 +38,6 @@ impl Command<'_> {
 }
 
 /// The examples form a chain, so that a new variant does not compile until it has its place there.
-#[expect(clippy::too_many_lines, reason = "a table with a line for each command")]
 fn successor<'a>(
     command: Command<'a>,
     flags: &'a [String],

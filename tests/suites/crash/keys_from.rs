@@ -170,9 +170,9 @@ async fn a_moment_after_the_newest_backup_is_answered_with_backup_now() {
     compact(&member, put(&member, "mistake").await).await;
     let restore = ["keys", "restore", "key", "--overwrite", "--from", text(&target.dir), "--endpoints", &endpoint];
     let plan = run_with(&[], &[&restore[..], &["--output", "json"]].concat()).json();
-    assert!(plan["warnings"].to_string().contains("no moment is named"), "{plan:#}");
+    assert!(plan["warnings"].to_string().contains("no --time or --revision is given"), "{plan:#}");
     let diff = kuorum(&["keys", "diff", "key", "--from", text(&target.dir), "--endpoints", &endpoint]);
-    assert!(diff.err.contains("warning: no moment is named"), "{diff:?}");
+    assert!(diff.err.contains("warning: no --time or --revision is given"), "{diff:?}");
 
     let refused = run_with(&[], &["keys", "get", "key", "--raw", "--revision", &revision, "--endpoints", &endpoint]);
     let remedy: Vec<&str> = refused.refusal().split('`').nth(1).unwrap().split(' ').collect();

@@ -1,7 +1,8 @@
-//! The flags that the `keys` commands share: which keys, from which moment, and from where.
+//! The flags that the `keys` commands share: which keys, from which point in time, and from where.
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use clap::Args;
 use kuorum_base::clock::{date, unix_ms};
@@ -29,6 +30,8 @@ pub(super) struct KeyFlags {
 }
 
 /// The keys that a command is about.
+///
+/// The `Debug` text of this type identifies journals and kept copies on disk, so it must not change.
 #[derive(Clone, Debug)]
 pub(super) enum Selection {
     Key(Bytes),
@@ -36,26 +39,28 @@ pub(super) enum Selection {
 }
 
 impl KeyFlags {
+    /// Returns true if no keys are named: there is no KEY, `--prefix` or `--all`.
     pub(super) fn is_empty(&self) -> bool {
         self.single_key.is_none() && self.prefix.is_none() && !self.all
     }
 
+    /// Returns the selected keys. Fails unless exactly one of KEY, `--prefix` and `--all` is given.
     pub(super) fn resolve(&self) -> Result<Selection, UsageError> {
-        let refused = |text: &str| Err(UsageError(text.to_owned()));
         match (&self.single_key, &self.prefix, self.all) {
-            (Some(key), None, false) if key.is_empty() => refused("KEY is empty: for all keys, pass --all"),
+            (Some(key), None, false) if key.is_empty() => Err(usage_error("KEY is empty: for all keys, pass --all")),
             (Some(key), None, false) => Ok(Selection::Key(key.clone())),
             (None, Some(prefix), false) if prefix.is_empty() => {
-                refused("--prefix is empty: if you mean all keys, pass --all instead")
+                Err(usage_error("--prefix is empty: if you mean all keys, pass --all instead"))
             }
             (None, Some(prefix), false) => Ok(Selection::prefix(prefix.clone())),
             (None, None, true) => Ok(Selection::prefix(Bytes::new())),
-            _ => refused("name the keys in exactly one way: KEY, --prefix PREFIX or --all"),
+            _ => Err(usage_error("name the keys in exactly one way: KEY, --prefix PREFIX or --all")),
         }
     }
 }
 
 impl Selection {
+    /// Selects the keys with this prefix. The empty prefix selects all keys.
     pub(super) fn prefix(prefix: Bytes) -> Self {
         Self::Prefix { end: prefix_end(&prefix), prefix }
     }
@@ -69,12 +74,12 @@ impl Selection {
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         match self {
-            Self::Key(own) => own == key,
+            Self::Key(selected) => selected == key,
             Self::Prefix { prefix, .. } => key.starts_with(prefix),
         }
     }
 
-    /// Says that none of the keys exists at a revision.
+    /// Returns the message that none of the selected keys exists at `revision`.
     pub(super) fn none_at(&self, revision: i64) -> String {
         match self {
             Self::Key(key) => format!("there is no key {} at revision {revision}", key_text(key)),
@@ -94,14 +99,14 @@ pub(super) enum PointInTime {
 
 #[derive(Args, Debug)]
 pub(super) struct PastFlags {
-    /// The keys as they were at a time, such as 2026-12-19T18:20:00Z or '10m ago'.
+    /// Read the keys as they were at this time, such as 2026-12-19T18:20:00Z or '10m ago'.
     #[arg(long, value_parser = time)]
     time: Option<u64>,
-    /// The keys as they were at a revision.
+    /// Read the keys as they were at this revision.
     #[arg(long, value_name = "N", value_parser = revision)]
     revision: Option<i64>,
-    /// The directory for scratch data, which stays there for later commands. By default, the data goes to the system's
-    /// temporary directory, and is removed once it is no longer needed.
+    /// Keep scratch data in this directory, for later commands. By default, scratch data goes to the system's temporary
+    /// directory, and is removed once it is no longer needed.
     #[arg(long, value_name = "DIR")]
     pub(super) work_dir: Option<PathBuf>,
     /// The output format.
@@ -114,16 +119,20 @@ pub(super) struct PastFlags {
 }
 
 impl PastFlags {
+    /// Returns the point in time that `--time` or `--revision` names. Fails if both are given, or if `--work-dir` is
+    /// empty.
     pub(super) fn point_in_time(&self) -> Result<PointInTime, UsageError> {
         check_work_dir(self.work_dir.as_deref())?;
+
         match (self.time, self.revision) {
             (None, None) => Ok(PointInTime::Newest),
             (Some(at_ms), None) => Ok(PointInTime::Time(at_ms)),
             (None, Some(revision)) => Ok(PointInTime::Revision(revision)),
-            (Some(_), Some(_)) => Err(UsageError("--time and --revision name one moment: leave one out".to_owned())),
+            (Some(_), Some(_)) => Err(usage_error("--time and --revision can't be used together: leave one out")),
         }
     }
 
+    /// Returns all that is needed to open the backups or the snapshot in `--from` at `point_in_time`.
     pub(super) fn archive_source<'a>(
         &'a self,
         point_in_time: PointInTime,
@@ -139,36 +148,50 @@ impl PastFlags {
         }
     }
 
-    /// Like [`Self::point_in_time`], for a command that compares with the present.
+    /// Returns the point in time for a command that compares the past with the live keys. Fails if the flags name no
+    /// past at all, since the live keys would be compared with themselves.
     pub(super) fn earlier_point(&self) -> Result<PointInTime, UsageError> {
-        match self.point_in_time()? {
-            PointInTime::Newest if self.archive.from.is_none() => Err(UsageError(
-                "name a moment with --time or --revision; `kuorum keys log` helps to find it".to_owned(),
-            )),
-            point_in_time => Ok(point_in_time),
+        let point_in_time = self.point_in_time()?;
+        if point_in_time == PointInTime::Newest && self.archive.from.is_none() {
+            return Err(usage_error(
+                "name a point in time with --time or --revision; `kuorum keys log` lists when the keys changed",
+            ));
         }
+        Ok(point_in_time)
     }
 }
 
+pub(super) fn usage_error(message: &str) -> UsageError {
+    UsageError(message.to_owned())
+}
+
+/// Fails if `--work-dir` is given with an empty value.
 pub(super) fn check_work_dir(dir: Option<&Path>) -> Result<(), UsageError> {
-    match dir.is_some_and(|dir| dir.as_os_str().is_empty()) {
-        true => Err(UsageError("--work-dir is empty: name a directory".to_owned())),
-        false => Ok(()),
+    if dir.is_some_and(|dir| dir.as_os_str().is_empty()) {
+        return Err(usage_error("--work-dir is empty: name a directory"));
     }
+    Ok(())
 }
 
-/// For the commands that only read. They have no scratch data without `--from`.
+/// Fails if `--work-dir` is given without `--from`. The commands that only read have no scratch data in that case.
 pub(super) fn refuse_idle_work_dir(dir: Option<&Path>, archive: &ArchiveFlags) -> Result<(), UsageError> {
-    match dir.is_some() && archive.from.is_none() {
-        true => Err(UsageError("--work-dir needs --from here: this reads the live history directly".to_owned())),
-        false => Ok(()),
+    if dir.is_some() && archive.from.is_none() {
+        return Err(usage_error(
+            "--work-dir needs --from: this command reads the live history without scratch data. Remove --work-dir",
+        ));
     }
+    Ok(())
 }
 
-pub(super) fn time(text: &str) -> Result<u64, String> {
-    date::parse(text, unix_ms()).map_err(|why| format!("it {why}"))
+/// Parses the value of a time flag, such as `10m ago`, into Unix time in milliseconds.
+pub(super) fn time(text: &str) -> anyhow::Result<u64> {
+    date::parse(text, unix_ms()).map_err(|error| anyhow!("the value {error}"))
 }
 
+/// Parses the value of a revision flag.
 pub(super) fn revision(text: &str) -> Result<i64, &'static str> {
-    text.parse().ok().filter(|revision| *revision > 0).ok_or("expected a revision of at least 1")
+    match text.parse() {
+        Ok(revision) if revision > 0 => Ok(revision),
+        Ok(_) | Err(_) => Err("expected a revision of at least 1"),
+    }
 }

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use kuorum_base::command::WriteKinds;
 use kuorum_base::progress::Progress;
 use kuorum_client::output::key_text;
-use kuorum_proto::etcdserverpb::WatchCreateRequest;
 use kuorum_proto::etcdserverpb::watch_create_request::FilterType;
 use kuorum_proto::mvccpb::event::EventType;
 use kuorum_proto::mvccpb::{Event, KeyValue};
@@ -33,11 +32,14 @@ use super::cursor::Keyed;
 use super::printer::Names;
 use super::source::{BeforeHistory, revisions_text};
 use super::spool::SpoolWriter;
-use super::watch::{self, Reading};
+use super::watch::{self, ReadOutcome};
 
-const SORT_FAILED: &str = "the changes can't be sorted; name a directory with more space by --work-dir";
+const SORT_FAILED: &str =
+    "the changes can't be sorted on disk; if the disk is full, name another directory with --work-dir";
 
-/// The writes to undo: those of the revisions after `after`, up to `through`.
+/// The writes to undo: those of the revisions after `after`, up to and including `through`.
+///
+/// The `Debug` text of this type identifies journals and kept copies on disk, so it must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     pub(super) after: i64,
@@ -56,13 +58,15 @@ pub(super) struct Change {
     /// The digest of the value that the span has left. Empty in the copies of release 0.4.0.
     #[prost(bytes = "vec", tag = "3")]
     digest: Vec<u8>,
+    /// Whether the key was deleted after the span.
     #[prost(bool, tag = "4")]
     pub(super) is_deleted_later: bool,
 }
 
 impl Change {
-    /// Whether the key is as the span has left it. It may have been written since, as by the undo of a later row.
-    pub(super) fn has_left(&self, live: Option<&KeyValue>) -> bool {
+    /// Returns true if the live key is in the state that it had at the end of the span. `None` stands for a missing
+    /// key. A later write of the same value, as by the undo of a later row, does not count as a difference.
+    pub(super) fn matches_end_of_span(&self, live: Option<&KeyValue>) -> bool {
         match live {
             Some(live) => live.mod_revision == self.mod_revision || digest(&live.value) == self.digest,
             None => self.mod_revision == 0,
@@ -87,7 +91,7 @@ struct KeyWrite {
     revision: i64,
     #[prost(bool, tag = "2")]
     is_delete: bool,
-    /// The version that it has replaced. Not read for a delete after the span.
+    /// The version that this write replaced. Not read for a delete after the span.
     #[prost(message, optional, tag = "3")]
     previous: Option<KeyValue>,
     /// The digest of the value of a put.
@@ -101,15 +105,15 @@ pub(super) struct ChangeSorter {
     span: Span,
     sorter: ExternalSorter,
     /// Counts the writes, and so keeps two of one key and revision apart.
-    count: u32,
+    write_count: u32,
     /// All revisions up to this one are read.
     read_to: i64,
-    /// Says which later deletes are unknown.
+    /// The warning that some deletes after the span are unknown, because their revisions can't be read.
     gap_warning: Option<String>,
 }
 
 impl Span {
-    /// Words such as `the deletes of revisions 4 to 9`.
+    /// Describes the span in words, such as `the deletes of revisions 4 to 9`.
     pub(super) fn text(self) -> String {
         let noun = match self.kinds {
             WriteKinds::Both => "writes",
@@ -119,129 +123,211 @@ impl Span {
         format!("the {noun} of {}", revisions_text(self.after + 1, self.through))
     }
 
-    /// The plan names the keys that return although somebody has deleted them again.
+    /// Returns true if the deletes after the span must be read too. The plan uses them to warn of keys that it restores
+    /// although somebody has deleted them again.
     pub(super) fn needs_later_deletes(self) -> bool {
         self.kinds != WriteKinds::Puts
     }
 }
 
 impl ChangeSorter {
+    /// Creates a sorter for the writes of `keys` in `span`. Its scratch files go into `dir`.
     pub(super) fn new(keys: Selection, span: Span, dir: &Path) -> Self {
-        Self { keys, span, sorter: ExternalSorter::new(dir), count: 0, read_to: span.after, gap_warning: None }
+        Self { keys, span, sorter: ExternalSorter::new(dir), write_count: 0, read_to: span.after, gap_warning: None }
     }
 
-    /// Reads from the live history what is not read yet, up to the revision `current`.
-    pub(super) fn read_live(&mut self, cluster: &Cluster, current: i64) -> Result<()> {
-        let (keys, Span { through, kinds, .. }) = (self.keys.clone(), self.span);
-        let request = |after: i64, filter: Option<FilterType>| WatchCreateRequest {
-            filters: Vec::from_iter(filter.map(Into::into)),
-            ..watch::request_for(keys.range(), after + 1)
-        };
+    /// Reads from the live history what is not read yet: the rest of the span, and then the deletes after it, up to the
+    /// revision `planned_at`. Fails with [`BeforeHistory`] if a part of the span is compacted.
+    pub(super) fn read_live(&mut self, cluster: &Cluster, planned_at: i64) -> Result<()> {
+        let through = self.span.through;
         if self.read_to < through {
-            if through > current {
-                bail!("--through {through} is after the plan, which is of revision {current}");
+            if through > planned_at {
+                bail!(
+                    "--through {through} is after the plan, which is made at revision {planned_at}: \
+                     use a --through of at most {planned_at}"
+                );
             }
-            let filter = match kinds {
-                WriteKinds::Both => None,
-                WriteKinds::Deletes => Some(FilterType::Noput),
-                WriteKinds::Puts => Some(FilterType::Nodelete),
-            };
-            let mut progress = Progress::of_items("reading the changes", 0);
-            let request = WatchCreateRequest { prev_kv: true, ..request(self.read_to, filter) };
-            let reading = watch::read(cluster, request, through, &mut |event| {
-                progress.add(1);
-                self.add_event(event)
-            })?;
-            if reading != Reading::Whole {
-                return Err(BeforeHistory.into());
-            }
-            self.read_to = through;
+            self.read_live_span(cluster)?;
         }
-        while self.span.needs_later_deletes() && self.read_to < current {
-            let request = request(self.read_to, Some(FilterType::Noput));
-            match watch::read(cluster, request, current, &mut |event| self.add_event(event))? {
-                Reading::Whole => self.read_to = current,
-                Reading::Compacted(compacted) => self.skip_to((compacted - 1).max(self.read_to + 1)),
+
+        if self.span.needs_later_deletes() {
+            self.read_live_deletes(cluster, planned_at)?;
+        }
+        Ok(())
+    }
+
+    /// Reads the unread writes of the span from the live history, each with the version that it replaced.
+    fn read_live_span(&mut self, cluster: &Cluster) -> Result<()> {
+        let mut request = watch::request_for(self.keys.range(), self.read_to + 1);
+        request.prev_kv = true;
+        match self.span.kinds {
+            WriteKinds::Both => {}
+            WriteKinds::Deletes => request.filters.push(FilterType::Noput.into()),
+            WriteKinds::Puts => request.filters.push(FilterType::Nodelete.into()),
+        }
+
+        let mut progress = Progress::of_items("reading the changes", 0);
+        let outcome = watch::read(cluster, request, self.span.through, &mut |event| {
+            progress.add(1);
+            self.add_event(event)
+        })?;
+        if outcome != ReadOutcome::Complete {
+            return Err(BeforeHistory.into());
+        }
+
+        self.read_to = self.span.through;
+        Ok(())
+    }
+
+    /// Reads the deletes after the span from the live history, up to the revision `through`. Compacted revisions are
+    /// skipped with a warning.
+    fn read_live_deletes(&mut self, cluster: &Cluster, through: i64) -> Result<()> {
+        while self.read_to < through {
+            let mut request = watch::request_for(self.keys.range(), self.read_to + 1);
+            request.filters.push(FilterType::Noput.into());
+
+            match watch::read(cluster, request, through, &mut |event| self.add_event(event))? {
+                ReadOutcome::Complete => self.read_to = through,
+                ReadOutcome::Compacted(compacted) => {
+                    // Skip at least one revision, so that the loop ends.
+                    let last_skipped = (compacted - 1).max(self.read_to + 1);
+                    self.skip_to(last_skipped);
+                }
             }
         }
         Ok(())
     }
 
-    /// Fails unless backups or a snapshot have had the whole span.
+    /// Fails unless the whole span has been read from backups or a snapshot.
     pub(super) fn check_whole(&self) -> Result<()> {
         if self.read_to < self.span.through {
-            bail!("{}", self.lack_text(self.span.through));
+            return Err(self.missing_writes_error(self.span.through));
         }
         Ok(())
     }
 
-    fn lack_text(&self, through: i64) -> String {
-        let lacking = revisions_text(self.read_to + 1, through.min(self.span.through));
-        format!(
-            "the source lacks the writes of {lacking}: `kuorum keys log` with the same --from lists those that it has"
+    /// Returns the error that `--from` does not have the unread writes of the span, up to the revision `through`.
+    fn missing_writes_error(&self, through: i64) -> anyhow::Error {
+        let revisions = revisions_text(self.read_to + 1, through.min(self.span.through));
+        anyhow!(
+            "the source in --from does not have the writes of {revisions}. To list the writes that it has, run \
+             `kuorum keys log` with the same --from"
         )
     }
 
-    /// Writes the keys in their order. Returns the warnings.
+    /// Sorts the collected writes, and writes the result in key order: a [`Change`] for each key to `changes`, and the
+    /// key's version from before the span, if it had one, to `past`. Returns the warnings for the user.
     pub(super) fn finish(self, past: &mut SpoolWriter, changes: &mut SpoolWriter<Change>) -> Result<Vec<String>> {
-        assert!(self.read_to >= self.span.through, "the span is read whole");
+        assert!(
+            self.read_to >= self.span.through,
+            "the span ends at revision {}, but is read only up to {}",
+            self.span.through,
+            self.read_to
+        );
         let mut sorted = self.sorter.finish().context(SORT_FAILED)?;
         let mut records = sorted.drain().context(SORT_FAILED)?;
-        let mut open: Option<KeyWrites> = None;
+
+        let mut current: Option<KeyWrites> = None;
         let mut interleaved = Names::default();
-        let mut close = |writes: Option<KeyWrites>| -> Result<()> {
-            let Some(KeyWrites { change, oldest: Some(oldest), is_interleaved }) = writes else { return Ok(()) };
-            if is_interleaved {
-                interleaved.add(&key_text(&change.key));
-            }
-            oldest.previous.iter().try_for_each(|previous| past.push(previous))?;
-            changes.push(&change)
-        };
         while let Some((sort_key, encoded)) = records.next().context(SORT_FAILED)? {
-            let key = record::unescape(record::split_kv_key(sort_key).context(SORT_FAILED)?.0);
-            close(open.take_if(|writes| writes.change.key != key))?;
+            let (escaped_key, _) = record::split_kv_key(sort_key).context(SORT_FAILED)?;
+            let key = record::unescape(escaped_key);
+
+            // The writes of a key are adjacent, so a new key completes the one before.
+            if let Some(complete) = current.take_if(|writes| writes.change.key != key) {
+                complete.finish(past, changes, &mut interleaved)?;
+            }
+
             let write = KeyWrite::decode(encoded).context(SORT_FAILED)?;
-            open.get_or_insert_with(|| KeyWrites::new(key.into())).add(write, self.span);
+            let writes = current.get_or_insert_with(|| KeyWrites::new(key.into()));
+            writes.add(write, self.span);
         }
-        close(open)?;
-        let interleaved = interleaved.text().map(|names| {
-            format!(
-                "these were also written in between, and go back to before the first of {}: {names}. `kuorum keys log \
-                 KEY` has a row for each write",
+        if let Some(last) = current {
+            last.finish(past, changes, &mut interleaved)?;
+        }
+
+        let mut warnings = Vec::new();
+        if let Some(warning) = self.gap_warning {
+            warnings.push(warning);
+        }
+        if let Some(names) = interleaved.text() {
+            warnings.push(format!(
+                "these keys go back to their state before {}, although they were also written in between: {names}. \
+                 To see each write of a key, run `kuorum keys log KEY`",
                 self.span.text()
-            )
-        });
-        Ok(self.gap_warning.into_iter().chain(interleaved).collect())
+            ));
+        }
+        Ok(warnings)
     }
 
+    /// Adds the write of a watch event. Fails with [`BeforeHistory`] if the write is in the span, and the version that
+    /// it replaced is compacted.
     fn add_event(&mut self, event: Event) -> Result<()> {
         let is_delete = event.r#type() == EventType::Delete;
         let kv = event.kv.unwrap_or_default();
+
         // A member leaves out a previous version that is compacted.
-        if kv.mod_revision <= self.span.through && event.prev_kv.is_none() && (is_delete || kv.version > 1) {
+        let is_in_span = kv.mod_revision <= self.span.through;
+        let had_previous = is_delete || kv.version > 1;
+        if is_in_span && had_previous && event.prev_kv.is_none() {
             return Err(BeforeHistory.into());
         }
+
         let digest = if is_delete { Vec::new() } else { digest(&kv.value) };
-        self.add(&kv.key, &KeyWrite { revision: kv.mod_revision, is_delete, previous: event.prev_kv, digest })
+        let write = KeyWrite { revision: kv.mod_revision, is_delete, previous: event.prev_kv, digest };
+        self.add(&kv.key, &write)
     }
 
+    /// Adds a write of the scratch store that `part` has, unless it is of another key or kind, or a put after the span.
+    fn add_archived(&mut self, part: &HistoryPart<'_>, write: Write<'_>) -> Result<()> {
+        let Write { revision, key, change } = write;
+        let is_delete = change == KeyChange::Deleted;
+        let is_in_span = revision.0 <= self.span.through;
+        let is_wanted = if is_delete {
+            self.span.kinds != WriteKinds::Puts
+        } else {
+            self.span.kinds != WriteKinds::Deletes && is_in_span
+        };
+        if !is_wanted || !self.keys.contains(key) {
+            return Ok(());
+        }
+
+        let mut write = KeyWrite { revision: revision.0, is_delete, previous: None, digest: Vec::new() };
+        if is_in_span {
+            write.previous = archived_version(part, key, Revision(revision.0 - 1))?;
+        }
+        if !is_delete && let Some(written) = archived_version(part, key, revision)? {
+            write.digest = digest(&written.value);
+        }
+        self.add(key, &write)
+    }
+
+    /// Passes one write of `key` to the external sorter.
     fn add(&mut self, key: &[u8], write: &KeyWrite) -> Result<()> {
-        self.count = self.count.wrapping_add(1);
-        // The store's own order: by key, and then the newest first.
-        let sort_key = record::kv_key(key, ChangeId { main: Revision(write.revision), sub: self.count });
+        self.write_count = self.write_count.wrapping_add(1);
+
+        // This is the store's own order: by key, and then the newest first.
+        let sort_key = record::kv_key(key, ChangeId { main: Revision(write.revision), sub: self.write_count });
         self.sorter.push(&sort_key, &[&write.encode_to_vec()]).context(SORT_FAILED)
     }
 
+    /// Skips the revisions after the span that can't be read, up to `revision`. Only the first gap causes a warning.
     fn skip_to(&mut self, revision: i64) {
-        self.gap_warning.get_or_insert_with(|| {
-            format!(
-                "neither the source nor the live history has {}. A key that was created and deleted again by then \
-                 returns without a warning. `kuorum backup now` adds the newest writes to the backups",
-                revisions_text(self.read_to + 1, revision)
-            )
-        });
+        if self.gap_warning.is_none() {
+            let revisions = revisions_text(self.read_to + 1, revision);
+            self.gap_warning = Some(format!(
+                "neither the source nor the live history has {revisions}. If a key was created and deleted again in \
+                 that gap, it is restored without a warning. To add the newest writes to the backups, run \
+                 `kuorum backup now`"
+            ));
+        }
         self.read_to = revision;
     }
+}
+
+/// Reads `key` at `revision` from the scratch store of `part`. Returns `None` if the key did not exist then.
+fn archived_version(part: &HistoryPart<'_>, key: &[u8], revision: Revision) -> Result<Option<KeyValue>> {
+    part.store.get_at(key, revision).map_err(|error| anyhow!("the temporary copy of --from can't be read: {error}"))
 }
 
 impl HistorySink for ChangeSorter {
@@ -249,41 +335,24 @@ impl HistorySink for ChangeSorter {
         self.read_to = through;
     }
 
+    /// Collects the writes of one part of the archived history. A gap before the part is an error within the span, and
+    /// only a warning after it.
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()> {
-        if part.after > self.read_to {
+        let has_gap = part.after > self.read_to;
+        if has_gap {
             if self.read_to < self.span.through {
-                bail!("{}", self.lack_text(part.after));
+                return Err(self.missing_writes_error(part.after));
             }
             self.skip_to(part.after);
         }
-        let Span { through, kinds, .. } = self.span;
-        part.visit(&mut |Write { revision, key, change }| {
-            let is_delete = change == KeyChange::Deleted;
-            let is_wanted = if is_delete {
-                kinds != WriteKinds::Puts
-            } else {
-                kinds != WriteKinds::Deletes && revision.0 <= through
-            };
-            if !is_wanted || !self.keys.contains(key) {
-                return Ok(());
-            }
 
-            let version_at = |at| part.store.get_at(key, at).map_err(|error| anyhow!("the scratch store: {error}"));
-            let mut write = KeyWrite { revision: revision.0, is_delete, previous: None, digest: Vec::new() };
-            if revision.0 <= through {
-                write.previous = version_at(Revision(revision.0 - 1))?;
-            }
-            if !is_delete && let Some(written) = version_at(revision)? {
-                write.digest = digest(&written.value);
-            }
-            self.add(key, &write)
-        })?;
+        part.visit(&mut |write| self.add_archived(&part, write))?;
         self.read_to = part.through;
         Ok(())
     }
 }
 
-/// Takes the writes of one key, the newest first.
+/// Reduces the writes of one key, the newest first, to its [`Change`] and its version from before the span.
 struct KeyWrites {
     change: Change,
     /// The oldest write so far that is undone.
@@ -297,7 +366,9 @@ impl KeyWrites {
         Self { change: Change { key, ..Change::default() }, oldest: None, is_interleaved: false }
     }
 
+    /// Adds the next older write of the key.
     fn add(&mut self, write: KeyWrite, span: Span) {
+        // Only deletes are collected after the span.
         if write.revision > span.through {
             self.change.is_deleted_later = true;
             return;
@@ -309,13 +380,39 @@ impl KeyWrites {
             self.change.digest.clone_from(&write.digest);
         }
 
-        let precedes = |newer: &KeyWrite| match &newer.previous {
-            // A watch that was resumed has repeated it.
-            _ if newer.revision == write.revision => true,
-            Some(previous) => previous.mod_revision == write.revision,
-            None => write.is_delete,
-        };
-        self.is_interleaved |= !self.oldest.as_ref().is_none_or(precedes);
+        if let Some(newer) = &self.oldest
+            && !write.directly_precedes(newer)
+        {
+            self.is_interleaved = true;
+        }
         self.oldest = Some(write);
+    }
+
+    /// Writes the key's version from before the span to `past`, and its change to `changes`. Adds the key to
+    /// `interleaved` if it needs that warning. A key without a write in the span is left out.
+    fn finish(self, past: &mut SpoolWriter, changes: &mut SpoolWriter<Change>, interleaved: &mut Names) -> Result<()> {
+        let Some(oldest) = self.oldest else { return Ok(()) };
+
+        if self.is_interleaved {
+            interleaved.add(&key_text(&self.change.key));
+        }
+        if let Some(previous) = &oldest.previous {
+            past.push(previous)?;
+        }
+        changes.push(&self.change)
+    }
+}
+
+impl KeyWrite {
+    /// Returns true if the key had no other write between this one and `newer`.
+    fn directly_precedes(&self, newer: &Self) -> bool {
+        // A watch that was resumed may have delivered the same write twice.
+        if newer.revision == self.revision {
+            return true;
+        }
+        match &newer.previous {
+            Some(previous) => previous.mod_revision == self.revision,
+            None => self.is_delete,
+        }
     }
 }

@@ -1,9 +1,9 @@
-//! Blocking calls to the cluster. They outlast a leader change, a member's restart and an expired token.
+//! Blocking calls to the cluster. They are retried through a leader change, a member's restart and an expired token.
 
 use std::time::Duration;
 use std::{fmt, thread, vec};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
 use kuorum_client::access::ClusterFlags;
@@ -22,29 +22,36 @@ use super::interrupt::Interrupt;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// A client of the live cluster, which reconnects after transient failures.
 pub(super) struct Cluster {
     runtime: Handle,
     members: ClusterEndpoints,
     interrupt: Interrupt,
+    /// The cluster ID. It is 0 only while [`Self::open`] asks for it.
     id: u64,
     // A lock, because the threads that write share one connection, and whichever sees it fail replaces it.
     link: Mutex<Link>,
 }
 
-/// A connection, and how many there were before it.
+/// A connection to one member.
 #[derive(Clone)]
 pub(super) struct Link {
     member: MemberConnection,
+    /// The number of connections before this one.
     pub(super) generation: u64,
 }
 
 /// A member's answer that a retry would not change.
 #[derive(Debug)]
-pub(super) struct Refused(pub(super) Status, String);
+pub(super) struct Refused {
+    status: Status,
+    /// The status in words for the user.
+    message: String,
+}
 
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.1)
+        f.write_str(&self.message)
     }
 }
 
@@ -52,8 +59,11 @@ impl std::error::Error for Refused {}
 
 /// The retries of one call. They end when `--timeout` has passed since its first failure.
 #[derive(Default)]
-pub(super) struct Retry(Option<Stopwatch>);
+pub(super) struct Retry {
+    since_first_failure: Option<Stopwatch>,
+}
 
+/// The revision at which a [`Scan`] reads.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReadAt {
     Revision(i64),
@@ -70,10 +80,13 @@ pub(super) enum Fields {
 }
 
 impl Cluster {
+    /// Connects to a member, and reads the cluster ID.
     pub(super) fn open(flags: &ClusterFlags, invocation: &Invocation) -> Result<Self> {
         let runtime = invocation.runtime.clone();
         let members = flags.resolve()?;
-        let link = Mutex::new(Link { member: runtime.block_on(MemberConnection::open(&members))?, generation: 0 });
+        let member = runtime.block_on(MemberConnection::open(&members))?;
+        let link = Mutex::new(Link { member, generation: 0 });
+
         let mut cluster = Self { runtime, members, interrupt: invocation.interrupt.clone(), id: 0, link };
         cluster.id = cluster.call(header)?.cluster_id;
         Ok(cluster)
@@ -87,19 +100,21 @@ impl Cluster {
         &self.members
     }
 
-    /// The current revision, by a linearizable read.
+    /// Returns the current revision, by a linearizable read.
     pub(super) fn revision(&self) -> Result<i64> {
         Ok(self.call(header)?.revision)
     }
 
+    /// Reads a key at the current revision. Returns `None` if the key does not exist.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
         self.get_at(key, 0)
     }
 
-    /// Reads a key at a revision. 0 stands for the current one.
+    /// Reads a key at a revision. 0 stands for the current one. Returns `None` if the key did not exist then.
     pub(super) fn get_at(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: Bytes::copy_from_slice(key), revision, ..RangeRequest::default() };
-        Ok(self.call(async |service| kv(service).range(request.clone()).await)?.kvs.pop())
+        let mut response = self.call(async |service| kv(service).range(request.clone()).await)?;
+        Ok(response.kvs.pop())
     }
 
     /// Reads a range in key order, holding one chunk in memory.
@@ -108,7 +123,7 @@ impl Cluster {
         Scan { cluster: self, request, at, stream: None, chunk: Vec::new().into_iter(), is_done: range.is_empty() }
     }
 
-    /// Makes a call that is safe to repeat.
+    /// Makes a gRPC call, and retries it after transient failures. The call must be safe to repeat.
     ///
     /// # Errors
     /// [`Refused`], or the last failure once the retries have ended.
@@ -123,43 +138,67 @@ impl Cluster {
         }
     }
 
+    /// Returns the current connection.
     pub(super) fn link(&self) -> Link {
         self.link.lock().clone()
     }
 
-    /// Waits for one step of a call, up to `--timeout`.
+    /// Blocks until one step of a call is done. Returns `DeadlineExceeded` if that takes longer than `--timeout`.
     pub(super) fn wait<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let timeout = self.members.timeout;
-        let late = |_| {
-            Err(Status::deadline_exceeded(format!("no answer came within {} s; see kuorum status", timeout.as_secs())))
-        };
-        self.runtime.block_on(async { tokio::time::timeout(timeout, step).await.unwrap_or_else(late) })
+        match self.runtime.block_on(async { tokio::time::timeout(timeout, step).await }) {
+            Ok(result) => result,
+            Err(_elapsed) => Err(Status::deadline_exceeded(format!(
+                "no answer came within {} s; check the cluster with `kuorum status`",
+                timeout.as_secs()
+            ))),
+        }
     }
 
-    /// Prepares the next attempt after a call over `failed` has returned `status`. Fails if there is to be none.
+    /// Prepares a retry after a call over the connection `failed` returned `status`: pauses, and then reconnects.
+    ///
+    /// # Errors
+    /// An error means that the caller must not retry: the status is not transient ([`Refused`]), the user has
+    /// interrupted the command, `--timeout` has passed, or the endpoints now lead to another cluster.
     pub(super) fn recover(&self, failed: &Link, status: Status, retry: &mut Retry) -> Result<()> {
         let error = failed.member.error_of(&status);
         if !is_transient(&status) {
-            return Err(Refused(status, error.to_string()).into());
+            return Err(Refused { status, message: error.to_string() }.into());
         }
         self.interrupt.check()?;
-        if retry.0.get_or_insert_with(Stopwatch::start).elapsed() >= self.members.timeout {
+
+        let since_first_failure = retry.since_first_failure.get_or_insert_with(Stopwatch::start);
+        if since_first_failure.elapsed() >= self.members.timeout {
             return Err(error);
         }
+
         thread::sleep(RETRY_PAUSE);
+        self.reconnect(failed)
+    }
+
+    /// Replaces the connection `failed`, unless another thread has already done so. Fails only if the new connection
+    /// leads to another cluster.
+    fn reconnect(&self, failed: &Link) -> Result<()> {
         let mut link = self.link.lock();
-        // If no member answers now, the next attempt fails too, and says why.
-        if link.generation == failed.generation
-            && let Ok(member) = self.runtime.block_on(MemberConnection::open(&self.members))
-            && let Ok(found) = self.wait(header(member.service.clone()))
-        {
-            // Revisions mean nothing in another cluster, such as one that was restored meanwhile.
-            let id = found.get_ref().cluster_id;
-            if self.id != 0 && id != self.id {
-                bail!("{} is of cluster {id:x}, but the command began in cluster {:x}", member.endpoint, self.id);
-            }
-            *link = Link { member, generation: link.generation + 1 };
+        if link.generation != failed.generation {
+            return Ok(());
         }
+
+        // If no member answers now, the next attempt fails too, and says why.
+        let Ok(member) = self.runtime.block_on(MemberConnection::open(&self.members)) else { return Ok(()) };
+        let Ok(response) = self.wait(header(member.service.clone())) else { return Ok(()) };
+
+        // Revisions mean nothing in another cluster, such as one that was restored meanwhile.
+        let found_id = response.get_ref().cluster_id;
+        if self.id != 0 && found_id != self.id {
+            bail!(
+                "{} belongs to cluster {found_id:x}, but the command began in cluster {:x}: check --endpoints",
+                member.endpoint,
+                self.id
+            );
+        }
+
+        *link = Link { member, generation: link.generation + 1 };
         Ok(())
     }
 }
@@ -170,27 +209,34 @@ impl Link {
     }
 }
 
+/// Returns a client of etcd's KV service that accepts responses of any size.
 pub(super) fn kv(service: AuthChannel) -> KvClient<AuthChannel> {
     KvClient::new(service).max_decoding_message_size(usize::MAX)
 }
 
+/// Reads a response header, which has the cluster ID and the current revision.
+///
 /// An empty transaction is a linearizable read that needs no permission.
 pub(super) async fn header(service: AuthChannel) -> Result<Response<ResponseHeader>, Status> {
-    Ok(kv(service).txn(TxnRequest::default()).await?.map(|response| response.header.unwrap_or_default()))
+    let response = kv(service).txn(TxnRequest::default()).await?;
+    Ok(response.map(|txn| txn.header.unwrap_or_default()))
 }
 
+/// Returns the request that reads all keys of `range` at the current revision.
 pub(super) fn range_request(range: KeyRange<'_>) -> RangeRequest {
     let end = match range {
         KeyRange::One(_) => &[][..],
         KeyRange::Span(_, end) => end,
         KeyRange::From(_) => &[0],
     };
+    // etcd refuses an empty key, so a range from the very beginning starts at the smallest key, a zero byte.
     let key = Bytes::copy_from_slice(range.start().max(&[0]));
     let range_end = Bytes::copy_from_slice(end);
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
-/// Whether the same call may work a moment later, or on another member. A write that fails so may have been applied.
+/// Returns true if the same call may succeed a little later, or on another member. A write that fails with such a
+/// status may have been applied.
 pub(super) fn is_transient(status: &Status) -> bool {
     is_transport_error(status)
         || has_stale_token(status)
@@ -200,19 +246,22 @@ pub(super) fn is_transient(status: &Status) -> bool {
             .any(|text| status.message().starts_with(text))
 }
 
+/// Returns true if a read failed because its revision is compacted.
 pub(super) fn is_compacted(status: &Status) -> bool {
     status.code() == Code::OutOfRange && status.message().ends_with("has been compacted")
 }
 
+/// Returns true if a member refused a call because the user has no permission.
 pub(super) fn is_denied(error: &anyhow::Error) -> bool {
     refusal(error).is_some_and(|status| status.code() == Code::PermissionDenied)
 }
 
-/// The member's answer, if the error is a refusal.
+/// Returns the member's gRPC status if the error is [`Refused`], and `None` for any other error.
 pub(super) fn refusal(error: &anyhow::Error) -> Option<&Status> {
-    error.downcast_ref::<Refused>().map(|refused| &refused.0)
+    error.downcast_ref::<Refused>().map(|refused| &refused.status)
 }
 
+/// An iterator over the keys of a range, which arrive in chunks from a `RangeStream` call.
 pub(super) struct Scan<'a> {
     cluster: &'a Cluster,
     /// The part of the range that has not arrived.
@@ -233,7 +282,7 @@ impl Iterator for Scan<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.chunk.len() == 0 && !self.is_done {
-            if let Err(error) = self.fetch() {
+            if let Err(error) = self.fetch_chunk() {
                 self.is_done = true;
                 return Some(Err(error));
             }
@@ -243,8 +292,8 @@ impl Iterator for Scan<'_> {
 }
 
 impl Scan<'_> {
-    /// Receives the next chunk. After a failure, a new stream continues behind the last key.
-    fn fetch(&mut self) -> Result<()> {
+    /// Receives the next chunk, with retries. After a failure, a new stream continues after the last received key.
+    fn fetch_chunk(&mut self) -> Result<()> {
         let mut retry = Retry::default();
         loop {
             let (link, stream) = match self.stream.take() {
@@ -252,20 +301,25 @@ impl Scan<'_> {
                 None => (self.cluster.link(), None),
             };
             let was_open = stream.is_some();
-            match self.receive(&link, stream) {
-                Ok(()) => return Ok(()),
-                Err(status) if is_compacted(&status) && matches!(self.at, ReadAt::Present(_)) => self.at = ReadAt::Now,
-                // The member has given up the revision of a slow reader. A new stream shows whether it is compacted.
-                Err(status) if was_open && status.code() == Code::ResourceExhausted => {}
-                Err(status) if status.code() == Code::Unimplemented => {
-                    return Err(anyhow!("the member lacks the call RangeStream: name a member of Kuorum"));
-                }
-                Err(status) => self.cluster.recover(&link, status, &mut retry)?,
+            let Err(status) = self.receive_chunk(&link, stream) else { return Ok(()) };
+
+            if is_compacted(&status) && matches!(self.at, ReadAt::Present(_)) {
+                self.at = ReadAt::Now;
+                continue;
             }
+            // The member has given up the revision of a slow reader. A new stream shows whether it is compacted.
+            if was_open && status.code() == Code::ResourceExhausted {
+                continue;
+            }
+            if status.code() == Code::Unimplemented {
+                bail!("the server does not support the RangeStream call: name a Kuorum member in --endpoints");
+            }
+            self.cluster.recover(&link, status, &mut retry)?;
         }
     }
 
-    fn receive(&mut self, link: &Link, stream: Option<Streaming<RangeStreamResponse>>) -> Result<(), Status> {
+    /// Makes one attempt to receive the next chunk from `stream`. Without a stream, it opens one over `link`.
+    fn receive_chunk(&mut self, link: &Link, stream: Option<Streaming<RangeStreamResponse>>) -> Result<(), Status> {
         self.request.revision = match self.at {
             ReadAt::Revision(revision) | ReadAt::Present(revision) => revision,
             ReadAt::Now => 0,
@@ -274,14 +328,22 @@ impl Scan<'_> {
             Some(stream) => stream,
             None => self.cluster.wait(kv(link.service()).range_stream(self.request.clone()))?.into_inner(),
         };
-        let message = self.cluster.wait(stream.message())?.and_then(|message| message.range_response);
-        let chunk = message.ok_or_else(|| Status::unavailable("the range ended before its last chunk"))?;
+
+        let message = self.cluster.wait(stream.message())?;
+        let Some(chunk) = message.and_then(|message| message.range_response) else {
+            return Err(Status::unavailable("the member ended its response before it had sent all keys"));
+        };
+
         // Only the last chunk has a header.
-        self.is_done = chunk.header.is_some() || (self.request.range_end.is_empty() && !chunk.kvs.is_empty());
+        let is_last_chunk = chunk.header.is_some();
+        let is_single_key_found = self.request.range_end.is_empty() && !chunk.kvs.is_empty();
+        self.is_done = is_last_chunk || is_single_key_found;
         if let Some(last) = chunk.kvs.last() {
+            // A new stream would start at the smallest key after this one.
             self.request.key = [&last.key[..], &[0]].concat().into();
         }
         self.chunk = chunk.kvs.into_iter();
+
         if self.is_done {
             // A stream that is dropped before its end counts as canceled.
             self.cluster.wait(stream.message()).ok();

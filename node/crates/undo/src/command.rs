@@ -11,10 +11,11 @@ use super::arguments::Selection;
 /// The flags whose value is a key.
 const KEY_FLAGS: [&str; 3] = ["--prefix", "--to-prefix", "--kubernetes-prefix"];
 
+/// A `kuorum keys` command line. `Display` prints it quoted for a shell.
 #[derive(Clone, Debug)]
 pub(super) struct CommandLine {
     subcommand: String,
-    /// Each is `--name` or `--name=value`.
+    /// Each flag is `--name` or `--name=value`.
     flags: Vec<String>,
     key: Option<String>,
 }
@@ -25,23 +26,36 @@ impl CommandLine {
     pub(super) fn of(words: &[OsString]) -> Self {
         let mut words = words.iter().skip(1).map(|word| word.to_string_lossy().into_owned());
         let subcommand = words.next().unwrap_or_default();
-        let flag = |flag: String| match flag.split_once('=') {
-            Some((name, key)) if KEY_FLAGS.contains(&name) => format!("{name}={}", printable_key(key)),
-            Some(("--user", user)) => format!("--user={}", user.split(':').next().unwrap_or_default()),
-            Some(("-o", format)) => format!("--output={format}"),
-            Some(_) | None => flag,
-        };
-        let mut flags: Vec<String> = words.by_ref().take_while(|word| word != "--").map(flag).collect();
-        flags.retain(|flag| name_of(flag) != "--password");
-        Self { subcommand, flags, key: words.next().as_deref().map(printable_key) }
+
+        let mut flags = Vec::new();
+        for word in words.by_ref() {
+            if word == "--" {
+                break;
+            }
+            if name_of(&word) != "--password" {
+                flags.push(printable_flag(word));
+            }
+        }
+
+        let key = words.next().as_deref().map(printable_key);
+        Self { subcommand, flags, key }
     }
 
+    /// Returns this command line without the named flags.
     pub(super) fn without(&self, names: &[&str]) -> Self {
-        let flags = self.flags.iter().filter(|flag| !names.contains(&name_of(flag))).cloned().collect();
-        Self { flags, ..self.clone() }
+        let mut line = self.clone();
+        line.flags.retain(|flag| !names.contains(&name_of(flag)));
+        line
     }
 
-    /// Keeps only the keys, and the flags that reach the cluster.
+    /// Returns this command line with only the named flags.
+    fn with_only(&self, names: &[&str]) -> Self {
+        let mut line = self.clone();
+        line.flags.retain(|flag| names.contains(&name_of(flag)));
+        line
+    }
+
+    /// Returns this command line with only the selection of keys and the connection flags.
     fn keys_and_connection(&self) -> Self {
         const KEPT: [&str; 10] = [
             "--prefix",
@@ -55,21 +69,22 @@ impl CommandLine {
             "--insecure-skip-tls-verify",
             "--insecure-transport",
         ];
-        let flags = self.flags.iter().filter(|flag| KEPT.contains(&name_of(flag))).cloned().collect();
-        Self { flags, ..self.clone() }
+        self.with_only(&KEPT)
     }
 
-    /// A restore of a namespace or a CRD from the live history, in place of `--from` and the flags that go with it.
+    /// Returns this restore of a namespace or a CRD without `--from` and its related flags, so that it reads the live
+    /// history.
     pub(super) fn without_source(&self) -> Self {
         const KEPT: [&str; 7] =
             ["--namespace", "--crd", "--without-pods", "--kubernetes-prefix", "--revision", "--output", "--limit"];
-        let own = self.flags.iter().filter(|flag| KEPT.contains(&name_of(flag))).cloned();
-        Self { flags: own.chain(self.keys_and_connection().flags).collect(), ..self.clone() }
+        let mut line = self.with_only(&KEPT);
+        line.flags.extend(self.keys_and_connection().flags);
+        line
     }
 
-    /// Keeps only the flags that reach the cluster and the source, and the output format.
+    /// Returns this command line with only the connection flags, the flags of the source, and the output format.
     fn source_and_connection(&self) -> Self {
-        const DROPPED: [&str; 21] = [
+        const DROPPED: [&str; 22] = [
             "--prefix",
             "--all",
             "--namespace",
@@ -91,16 +106,17 @@ impl CommandLine {
             "--other-cluster",
             "--over-quota",
             "--yes",
+            "--limit",
         ];
-        Self { key: None, ..self.without(&DROPPED).without(&["--limit"]) }
+        Self { key: None, ..self.without(&DROPPED) }
     }
 
-    /// The words that reach the cluster and the source.
+    /// Returns the arguments that another command needs to reach the same cluster and the same source.
     pub(super) fn source_words(&self) -> Vec<String> {
         self.source_and_connection().without(&["--output"]).arguments()
     }
 
-    /// Names keys, in a line that names none.
+    /// Returns this command line with KEY, `--prefix` or `--all` added to select `keys`. It must not select keys yet.
     pub(super) fn about(&self, keys: &Selection) -> Self {
         match keys {
             Selection::Key(key) => Self { key: Some(key_argument(key)), ..self.clone() },
@@ -109,70 +125,91 @@ impl CommandLine {
         }
     }
 
-    /// Another subcommand for the same cluster and source. `own` adds its flags, which come first.
-    pub(super) fn derived(&self, subcommand: &str, own: impl FnOnce(Self) -> Self) -> Self {
-        let mut line = own(Self { subcommand: subcommand.to_owned(), flags: Vec::new(), key: None });
+    /// Returns the command line of another subcommand, for the same cluster and source. `add_flags` adds the flags of
+    /// that subcommand, which come first.
+    pub(super) fn derived(&self, subcommand: &str, add_flags: impl FnOnce(Self) -> Self) -> Self {
+        let bare = Self { subcommand: subcommand.to_owned(), flags: Vec::new(), key: None };
+        let mut line = add_flags(bare);
         line.flags.extend(self.source_and_connection().flags);
         line
     }
 
-    /// The command that lists the changes of some keys in the same source.
+    /// Returns the `kuorum keys log` command that lists the changes of `keys` in the same source.
     pub(super) fn log_of(&self, keys: &Selection) -> Self {
-        let has_source = self.flags.iter().any(|flag| name_of(flag) == "--from");
-        self.without(if has_source { &[] } else { &["--work-dir"] }).derived("log", |line| line.about(keys))
+        // `keys log` refuses --work-dir without --from.
+        let has_from = self.flags.iter().any(|flag| name_of(flag) == "--from");
+        let base = if has_from { self.clone() } else { self.without(&["--work-dir"]) };
+        base.derived("log", |line| line.about(keys))
     }
 
-    /// The command that has the same member take a backup.
+    /// Returns the `kuorum backup now` command with the connection flags of this command line.
     pub(super) fn backup_now(&self) -> String {
-        let connection = self.keys_and_connection().without(&["--prefix", "--all"]);
-        let arguments = &Self { key: None, ..connection }.arguments();
-        Command::Retyped { path: ["backup", "now"], arguments }.to_string()
+        let mut connection = self.keys_and_connection().without(&["--prefix", "--all"]);
+        connection.key = None;
+        Command::Retyped { path: ["backup", "now"], arguments: &connection.arguments() }.to_string()
     }
 
-    /// Sets a flag, in place of an earlier value.
+    /// Returns this command line with `name=value` at the end, in place of any earlier value of that flag.
     pub(super) fn with(&self, name: &str, value: impl fmt::Display) -> Self {
         let mut line = self.without(&[name]);
         line.flags.push(format!("{name}={value}"));
         line
     }
 
-    /// Like [`Self::with`], but a flag that has this value keeps its place.
+    /// Returns this command line with `name=value`. If the flag already has this value, it keeps its position.
     pub(super) fn with_value(&self, name: &str, value: impl fmt::Display) -> Self {
-        if self.flags.contains(&format!("{name}={value}")) { self.clone() } else { self.with(name, value) }
+        if self.flags.contains(&format!("{name}={value}")) {
+            return self.clone();
+        }
+        self.with(name, value)
     }
 
+    /// Returns this command line with a flag at the end that takes no value, such as `--yes`.
     pub(super) fn with_switch(&self, name: &str) -> Self {
         let mut line = self.without(&[name]);
         line.flags.push(name.to_owned());
         line
     }
 
-    /// Appends words as a shell would pass them: flags, each followed by its value.
+    /// Returns this command line with `words` appended. They are as a shell passes them: each value follows its flag.
     pub(super) fn with_words(&self, words: &[String]) -> Self {
         let mut line = self.clone();
         for word in words {
-            match line.flags.last_mut().filter(|_| !word.starts_with("--")) {
-                Some(flag) => *flag = format!("{flag}={word}"),
-                None => line.flags.push(word.clone()),
+            let is_value = !word.starts_with("--");
+            if is_value && let Some(flag) = line.flags.last_mut() {
+                *flag = format!("{flag}={word}");
+            } else {
+                line.flags.push(word.clone());
             }
         }
         line
     }
 
-    /// A text that is equal for command lines that differ only in the order of their flags.
+    /// Returns a text that is equal for command lines that differ only in the order of their flags.
     pub(super) fn canonical(&self) -> String {
         let mut line = self.clone();
         line.flags.sort();
         line.to_string()
     }
 
+    /// Returns the arguments after the subcommand, as a user would type them: the key, and then each flag and value.
     fn arguments(&self) -> Vec<String> {
-        let words = self.flags.iter().flat_map(|flag| match flag.split_once('=') {
-            // A switch takes its value only after `=`.
-            Some((name, value)) if kuorum_config::boolean(value).is_none() => vec![name, value],
-            Some(_) | None => vec![flag.as_str()],
-        });
-        self.key.as_deref().into_iter().chain(words).map(str::to_owned).collect()
+        let mut arguments = Vec::new();
+        if let Some(key) = &self.key {
+            arguments.push(key.clone());
+        }
+
+        for flag in &self.flags {
+            match flag.split_once('=') {
+                Some((name, value)) if kuorum_config::boolean(value).is_none() => {
+                    arguments.push(name.to_owned());
+                    arguments.push(value.to_owned());
+                }
+                // A switch takes its boolean value only after `=`.
+                Some(_) | None => arguments.push(flag.clone()),
+            }
+        }
+        arguments
     }
 }
 
@@ -182,11 +219,26 @@ impl fmt::Display for CommandLine {
     }
 }
 
+/// Returns the `--name` part of a flag.
 fn name_of(flag: &str) -> &str {
     flag.split_once('=').map_or(flag, |(name, _)| name)
 }
 
-/// Like [`key_argument`], for a key as the user has typed it.
+/// Returns a flag in the form in which it is printed: a key without control characters, a user without the password,
+/// and `-o` under its long name.
+fn printable_flag(flag: String) -> String {
+    match flag.split_once('=') {
+        Some((name, key)) if KEY_FLAGS.contains(&name) => format!("{name}={}", printable_key(key)),
+        Some(("--user", login)) => {
+            let user = login.split(':').next().unwrap_or_default();
+            format!("--user={user}")
+        }
+        Some(("-o", format)) => format!("--output={format}"),
+        Some(_) | None => flag,
+    }
+}
+
+/// Returns a key that the user has typed in a form that is safe to print: as it is, or as `hex:00ff`.
 fn printable_key(argument: &str) -> String {
     if argument.starts_with("hex:") { argument.to_owned() } else { key_argument(argument.as_bytes()) }
 }

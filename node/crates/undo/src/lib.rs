@@ -4,8 +4,13 @@
 //! live history, backups or a snapshot --copy--> spool --merge with the live keys--> plan --compare-and-swap--> cluster
 //! ```
 //!
-//! It is an ordinary client, so permissions, policies, the quota and the audit log apply. A command runs on a worker
-//! thread and blocks. The main thread drives the connections, and handles the signals.
+//! - The *source* has the past keys: the live history of the cluster, backups or a snapshot.
+//! - A *spool* is a scratch file of records, for data that does not fit into memory.
+//! - A *span* is a range of revisions whose writes are undone. A *row* of `kuorum keys log` describes one.
+//! - The *reverse* of a restore takes back the writes of that restore.
+//!
+//! `kuorum keys` is an ordinary client, so permissions, policies, the quota and the audit log apply. A command runs
+//! on a worker thread and blocks. The main thread drives the connections, and handles the signals.
 
 mod archive;
 mod arguments;
@@ -54,30 +59,30 @@ pub struct KeysArgs {
 
 #[derive(Subcommand, Debug)]
 enum KeysCommand {
-    /// List the keys of a prefix, now or at an earlier moment.
+    /// List the keys of a prefix, now or at an earlier time or revision.
     List(show::ListArgs),
-    /// Print values, now or at an earlier moment.
+    /// Print values, now or at an earlier time or revision.
     Get(show::GetArgs),
-    /// List the keys that were deleted, changed or created since a moment.
+    /// List the keys that were deleted, changed or created since a time or revision.
     Diff(show::DiffArgs),
     /// List the changes of keys by time and prefix, each with the command that undoes it.
     Log(log::LogArgs),
     /// Write keys back as they were. Prints the plan, and writes only with --yes.
     ///
-    /// With --through it undoes a row of `kuorum keys log`. Otherwise it creates the keys that are missing. It skips
-    /// keys with a lease, and never overwrites a write that came after its plan. The restore as a whole is not atomic:
-    /// run it again to continue. The exit code is 1 if a key had a conflict or was refused.
+    /// By default, the command creates the keys that are missing. With --through, it undoes a row of `kuorum keys log`.
+    /// It skips keys with a lease, and never overwrites a write that came after its plan. A restore is not atomic: if
+    /// it is interrupted, run it again to continue. The exit code is 1 if a key had a conflict or was refused.
     Restore(restore::RestoreArgs),
 }
 
-/// The surroundings of a running command.
+/// The context of a running `keys` command: the runtime, its own command line, and its signal state.
 struct Invocation {
     runtime: Handle,
     line: CommandLine,
     interrupt: Interrupt,
 }
 
-/// An error has not been printed yet. With an exit code, the command has printed all.
+/// Runs a `kuorum keys` command. The caller must print an error. With an exit code, all output is already printed.
 pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<ExitCode> {
     let line = CommandLine::of(&words);
     interrupt::run_on_worker(move |runtime, interrupt| {

@@ -1,4 +1,8 @@
 //! The plan of a restore: for each key, a pure decision from its past and its live version.
+//!
+//! The *past* version of a key is the one in the source, and the *live* version is the one in the cluster. For a
+//! reverse, *before* is the version that the cluster had when the reversed restore was planned. A *stage* is a group of
+//! writes that ends before the next stage begins.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,6 +22,8 @@ use super::spool::{Placed, Spool, SpoolWriter};
 pub(super) const DELETE_STAGE: u32 = u32::MAX;
 
 /// The writes that a restore may make, beyond creating missing keys.
+///
+/// The `Debug` text of this type identifies journals and kept copies on disk, so it must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Mode {
     pub(super) overwrites: bool,
@@ -25,14 +31,19 @@ pub(super) struct Mode {
 }
 
 impl Mode {
+    /// Returns true if the restore neither overwrites nor deletes keys.
     pub(super) fn only_creates(self) -> bool {
         !self.overwrites && !self.deletes_new
     }
 
-    /// This mode, and those that make only some of its writes.
-    pub(super) fn with_lesser(self) -> impl Iterator<Item = Self> {
-        let with = move |overwrites| [false, self.deletes_new].map(|deletes_new| Self { overwrites, deletes_new });
-        [false, self.overwrites].into_iter().flat_map(with)
+    /// Returns this mode, and each mode that allows only some of its writes. A mode may be listed more than once.
+    pub(super) fn with_weaker_modes(self) -> [Self; 4] {
+        [
+            Self { overwrites: false, deletes_new: false },
+            Self { overwrites: false, ..self },
+            Self { deletes_new: false, ..self },
+            self,
+        ]
     }
 }
 
@@ -51,7 +62,7 @@ pub(super) enum KeyAction {
     /// The key did not exist then, and stays.
     Newer = 6,
     Leased = 7,
-    /// The key is of an object that must not return.
+    /// The key belongs to a Kubernetes object that must not be restored.
     LeftOut = 8,
     /// The key was written since the plan, but not by the restore that is reversed.
     Foreign = 9,
@@ -63,68 +74,96 @@ impl KeyAction {
     }
 }
 
-/// Decides about a key that exists in the past or live, or both. `is_deleted` says that it was deleted after
-/// `planned_at`.
+/// Decides what a restore does to one key, from its past and its live version. A key that was written after the
+/// revision `planned_at` is never written. `is_deleted` says that the key was deleted after `planned_at`.
 pub(super) fn decide(mode: Mode, key: Versions<'_>, planned_at: i64, is_deleted: bool) -> KeyAction {
     let Versions { past, live } = key;
-    let unless_written =
-        |live: &KeyValue, write| if live.mod_revision > planned_at { KeyAction::Conflict } else { write };
+    let is_written_since_plan = live.is_some_and(|live| live.mod_revision > planned_at);
+    let is_created_since_plan = live.is_some_and(|live| live.create_revision > planned_at);
+
     match (past, live) {
-        // A restored lock would never expire, and a live one has a holder.
+        (None, None) => KeyAction::Unchanged,
+
+        // A restored lock would never expire.
         (Some(past), _) if past.lease != 0 => KeyAction::Leased,
-        (Some(past), Some(live)) if past.value == live.value => KeyAction::Unchanged,
-        (None, Some(live)) if !mode.deletes_new || live.create_revision > planned_at => KeyAction::Newer,
-        (_, Some(live)) if live.lease != 0 => KeyAction::Leased,
-        (None, Some(live)) => unless_written(live, KeyAction::Delete),
-        (Some(_), Some(live)) if mode.overwrites => unless_written(live, KeyAction::Overwrite),
-        (Some(_), Some(live)) if live.create_revision > planned_at => KeyAction::Conflict,
-        (Some(_), Some(_)) => KeyAction::Differing,
+
+        // The key is missing now.
         (Some(_), None) if is_deleted => KeyAction::Conflict,
         (Some(_), None) => KeyAction::Create,
-        (None, None) => KeyAction::Unchanged,
+
+        // The key did not exist then. A live lease has a holder, so its key stays.
+        (None, Some(_)) if !mode.deletes_new || is_created_since_plan => KeyAction::Newer,
+        (None, Some(live)) if live.lease != 0 => KeyAction::Leased,
+        (None, Some(_)) if is_written_since_plan => KeyAction::Conflict,
+        (None, Some(_)) => KeyAction::Delete,
+
+        // The key existed then, and exists now.
+        (Some(past), Some(live)) if past.value == live.value => KeyAction::Unchanged,
+        (Some(_), Some(live)) if live.lease != 0 => KeyAction::Leased,
+        (Some(_), Some(_)) if mode.overwrites && is_written_since_plan => KeyAction::Conflict,
+        (Some(_), Some(_)) if mode.overwrites => KeyAction::Overwrite,
+        (Some(_), Some(_)) if is_created_since_plan => KeyAction::Conflict,
+        (Some(_), Some(_)) => KeyAction::Differing,
     }
 }
 
 /// The state of a key, compared with the end of a span of revisions that has changed it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Since {
+pub(super) enum SinceSpan {
+    /// The key is as the span left it.
     AsLeft,
     /// The span has deleted it. A later row has created it again, and the undo of that row has kept it.
     KeptByUndo,
+    /// Somebody has changed the key after the span.
     ChangedAgain,
 }
 
-/// Like [`decide`], for a key that a span of revisions has changed. `past` is its version from before. A later change
-/// is a conflict, unless the mode overwrites.
+/// Decides what the undo of a span does to a key that the span has changed. `key.past` is the version from before the
+/// span. A key that has changed again after the span is a conflict, unless the mode overwrites.
 pub(super) fn decide_change(
     mode: Mode,
-    since: Since,
+    since: SinceSpan,
     key: Versions<'_>,
     planned_at: i64,
     is_deleted: bool,
 ) -> KeyAction {
-    match decide(Mode { overwrites: true, ..mode }, key, planned_at, is_deleted) {
-        action if action.is_write() && since == Since::ChangedAgain && !mode.overwrites => KeyAction::Conflict,
-        action => action,
+    // An undo replaces the values that the span itself has written, even without --overwrite.
+    let action = decide(Mode { overwrites: true, ..mode }, key, planned_at, is_deleted);
+
+    let replaces_later_write = action.is_write() && since == SinceSpan::ChangedAgain;
+    if replaces_later_write && !mode.overwrites {
+        return KeyAction::Conflict;
     }
+    action
 }
 
-/// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key.
-/// `before` is the key at that revision. Without `--overwrite` and `--delete-new` it may be compacted. The key's create
-/// revision then stands in for it.
-pub(super) fn decide_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> KeyAction {
+/// Guesses, without a journal, how to take back what the restore that was planned at `planned_at` has done to a key. It
+/// repeats the decision of that restore, and takes the write back if the live key looks like its result.
+///
+/// `before` is the key at `planned_at`. Without `--overwrite` and `--delete-new`, that revision may be compacted. The
+/// live key's create revision then shows whether the key existed.
+pub(super) fn guess_reverse(mode: Mode, key: Versions<'_>, before: Option<&KeyValue>, planned_at: i64) -> KeyAction {
     let Versions { past, live } = key;
-    let before = before.or(live.filter(|live| live.create_revision <= planned_at));
-    let is_restored = |live: &KeyValue| live.lease == 0 && past.is_some_and(|past| past.value == live.value);
-    let is_as_before = |live: &KeyValue| before.is_some_and(|before| before.value == live.value);
-    match (decide(mode, Versions { past, live: before }, i64::MAX, false), live) {
-        (KeyAction::Create, Some(live)) if is_restored(live) && live.version == 1 => KeyAction::Delete,
-        (KeyAction::Create, None) => KeyAction::Unchanged,
-        (KeyAction::Overwrite, Some(live)) if is_restored(live) => KeyAction::Overwrite,
-        (KeyAction::Delete, None) => KeyAction::Create,
-        (KeyAction::Overwrite | KeyAction::Delete, Some(live)) if is_as_before(live) => KeyAction::Unchanged,
-        (forward, _) if forward.is_write() => KeyAction::Conflict,
-        (_, _) => KeyAction::Unchanged,
+    let live_if_older_than_plan = live.filter(|live| live.create_revision <= planned_at);
+    let before = before.or(live_if_older_than_plan);
+    let restore_action = decide(mode, Versions { past, live: before }, i64::MAX, false);
+
+    let Some(live) = live else {
+        return match restore_action {
+            KeyAction::Delete => KeyAction::Create,
+            KeyAction::Overwrite => KeyAction::Conflict,
+            _ => KeyAction::Unchanged,
+        };
+    };
+
+    let looks_restored = live.lease == 0 && past.is_some_and(|past| past.value == live.value);
+    let is_as_before = before.is_some_and(|before| before.value == live.value);
+    match restore_action {
+        KeyAction::Create if looks_restored && live.version == 1 => KeyAction::Delete,
+        KeyAction::Overwrite if looks_restored => KeyAction::Overwrite,
+        KeyAction::Overwrite | KeyAction::Delete if is_as_before => KeyAction::Unchanged,
+        KeyAction::Create | KeyAction::Overwrite | KeyAction::Delete => KeyAction::Conflict,
+        _ => KeyAction::Unchanged,
     }
 }
 
@@ -145,13 +184,14 @@ pub(super) struct Step {
     /// The mod revision that the key must still have. 0 if it must be missing.
     #[prost(int64, tag = "3")]
     pub(super) mod_revision: i64,
-    /// The place of the value in [`Plan::values`].
+    /// The offset of the value in [`Plan::values`].
     #[prost(uint64, tag = "4")]
     pub(super) value_offset: u64,
     #[prost(uint32, tag = "5")]
     pub(super) stage: u32,
 }
 
+/// The number of keys of a plan for each [`KeyAction`].
 #[derive(Clone, Copy, Default, Debug, Serialize)]
 pub(super) struct PlanCounts {
     pub(super) create: u64,
@@ -169,12 +209,14 @@ pub(super) struct PlanCounts {
 }
 
 impl PlanCounts {
+    /// Returns the number of keys that the plan creates, overwrites or deletes.
     pub(super) fn writes(&self) -> u64 {
         self.create + self.overwrite + self.delete
     }
 
+    /// Counts one more key with this action.
     fn add(&mut self, action: KeyAction) {
-        *match action {
+        let count = match action {
             KeyAction::Create => &mut self.create,
             KeyAction::Overwrite => &mut self.overwrite,
             KeyAction::Delete => &mut self.delete,
@@ -185,12 +227,14 @@ impl PlanCounts {
             KeyAction::Leased => &mut self.leased,
             KeyAction::LeftOut => &mut self.left_out,
             KeyAction::Foreign => &mut self.foreign,
-        } += 1;
+        };
+        *count += 1;
     }
 }
 
+/// The writes that a restore will make, kept in scratch files.
 pub(super) struct Plan {
-    /// In key order.
+    /// The writes and conflicts, in key order.
     pub(super) steps: Spool<Step>,
     pub(super) values: Spool,
     pub(super) stages: BTreeSet<u32>,
@@ -203,7 +247,7 @@ impl Keyed for Placed {
     }
 }
 
-/// All that the streams have of a key.
+/// The versions of one key in all [`Streams`].
 #[derive(Clone, Copy)]
 pub(super) struct Compared<'a> {
     pub(super) key: &'a Bytes,
@@ -224,31 +268,44 @@ pub(super) struct Streams<'a> {
     pub(super) live: Cursor<'a, KeyValue>,
     /// For `--reverse`: the keys before the restore. The plan then writes their values.
     pub(super) before: Option<Cursor<'a, KeyValue>>,
-    /// For `--through`: the keys of the plan. All others are passed over.
+    /// For `--through`: the keys of the plan. All others are skipped.
     pub(super) changes: Option<Cursor<'a, Change>>,
 }
 
 impl Streams<'_> {
-    fn first_key(&self) -> Option<Bytes> {
-        let changed = self.changes.as_ref().map(Cursor::key);
-        // No key after the last change is of use.
-        if changed == Some(None) {
-            return None;
+    /// Returns the smallest key that is next in any stream, or `None` if no key is left to plan.
+    fn next_key(&self) -> Option<Bytes> {
+        let mut changed_key = None;
+        if let Some(changes) = &self.changes {
+            // No key after the last change is of use.
+            changed_key = Some(changes.key()?);
         }
-        first_key([self.past.key(), self.live.key(), self.before.as_ref().and_then(Cursor::key), changed.flatten()])
+
+        let before_key = self.before.as_ref().and_then(Cursor::key);
+        first_key([self.past.key(), self.live.key(), before_key, changed_key])
+    }
+}
+
+/// Takes the next item of an optional stream, if that item has this key.
+fn take_optional<T: Keyed>(stream: Option<&mut Cursor<'_, T>>, key: &Bytes) -> Result<Option<T>> {
+    match stream {
+        Some(stream) => stream.take(key),
+        None => Ok(None),
     }
 }
 
 impl Plan {
-    /// The steps in the order in which they are shown. Deletes come first, so that they hide behind no other key.
+    /// Returns the steps in the order in which they are shown. Deletes come first, so that a shortened list has them.
     pub(super) fn listed_steps(&self) -> impl Iterator<Item = Result<Step>> {
-        let is_delete = |step: &Result<Step>| step.as_ref().is_ok_and(|step| step.action() == KeyAction::Delete);
-        let deletes = self.steps.iter().filter(move |step| step.is_err() || is_delete(step));
-        let others = self.steps.iter().filter(move |step| !is_delete(step));
-        deletes.take(usize::try_from(self.counts.delete).unwrap_or(usize::MAX)).chain(others)
+        // The limit ends the first pass at the last delete, and skips it in a plan without deletes.
+        let delete_count = usize::try_from(self.counts.delete).unwrap_or(usize::MAX);
+        let deletes = self.steps.iter().filter(|step| step.is_err() || is_delete(step)).take(delete_count);
+        let others = self.steps.iter().filter(|step| !is_delete(step));
+        deletes.chain(others)
     }
 
-    /// Makes a plan in a scratch directory. `copy` is the file that `streams.past` reads.
+    /// Makes a plan: merges the streams by key, asks `decide` about each key, and writes the steps to the scratch
+    /// directory `dir`. `copy` is the file that `streams.past` reads.
     pub(super) fn make(
         mut streams: Streams<'_>,
         copy: &Spool,
@@ -256,46 +313,76 @@ impl Plan {
         mut decide: impl FnMut(Compared<'_>) -> Result<Decision>,
     ) -> Result<Self> {
         let mut steps = SpoolWriter::create(dir.join("plan"))?;
-        let mut earlier_values =
-            streams.before.as_ref().map(|_| SpoolWriter::create(dir.join("before"))).transpose()?;
+        // A reverse writes the values from before the restore. They are not in `copy`, so they get a file of their own.
+        let mut before_values = None;
+        if streams.before.is_some() {
+            before_values = Some(SpoolWriter::create(dir.join("before"))?);
+        }
         let mut stages = BTreeSet::new();
         let mut counts = PlanCounts::default();
         let mut progress = Progress::new("comparing with the live keys", copy.bytes());
-        while let Some(key) = streams.first_key() {
+
+        while let Some(key) = streams.next_key() {
             let past = streams.past.take(&key)?;
             let live = streams.live.take(&key)?;
-            let before = streams.before.as_mut().map(|before| before.take(&key)).transpose()?.flatten();
-            let change = match streams.changes.as_mut().map(|changes| changes.take(&key)).transpose()? {
-                Some(None) => continue,
-                change => change.flatten(),
-            };
-            past.iter().for_each(|past| progress.set(past.offset));
-            let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
-            let Decision { action, stage } =
-                decide(Compared { key: &key, versions, before: before.as_ref(), change: change.as_ref() })?;
-            counts.add(action);
-            let mut value_offset = 0;
-            match (action, earlier_values.as_mut().zip(before), past) {
-                (KeyAction::Create | KeyAction::Overwrite, Some((values, before)), _) => {
-                    (value_offset, counts.bytes) = (values.offset(), counts.bytes + pair_bytes(&before));
-                    values.push(&before)?;
-                }
-                (KeyAction::Create | KeyAction::Overwrite, None, past) => {
-                    let past = past.expect("a key that is put has a value");
-                    (value_offset, counts.bytes) = (past.offset, counts.bytes + pair_bytes(&past.record));
-                }
-                (KeyAction::Delete, ..) => counts.bytes += key.len() as u64,
-                (KeyAction::Conflict, ..) => {}
-                (_, _, _) => continue,
+            let before = take_optional(streams.before.as_mut(), &key)?;
+            let change = take_optional(streams.changes.as_mut(), &key)?;
+            if streams.changes.is_some() && change.is_none() {
+                continue;
             }
-            let stage = if action == KeyAction::Delete { DELETE_STAGE } else { stage };
-            stages.extend(action.is_write().then_some(stage));
+            if let Some(past) = &past {
+                progress.set(past.offset);
+            }
+
+            let versions = Versions { past: past.as_ref().map(|past| &past.record), live: live.as_ref() };
+            let compared = Compared { key: &key, versions, before: before.as_ref(), change: change.as_ref() };
+            let Decision { action, mut stage } = decide(compared)?;
+            counts.add(action);
+
+            let mut value_offset = 0;
+            match action {
+                KeyAction::Create | KeyAction::Overwrite => {
+                    if let Some(values) = &mut before_values
+                        && let Some(before) = &before
+                    {
+                        value_offset = values.offset();
+                        counts.bytes += pair_bytes(before);
+                        values.push(before)?;
+                    } else {
+                        let past = past.expect("a key that is put has a value");
+                        value_offset = past.offset;
+                        counts.bytes += pair_bytes(&past.record);
+                    }
+                }
+                KeyAction::Delete => {
+                    let lease = live.as_ref().map(|live| live.lease);
+                    assert!(lease == Some(0), "{key:?} must exist without a lease to be deleted, but has {lease:?}");
+                    counts.bytes += key.len() as u64;
+                    stage = DELETE_STAGE;
+                }
+                KeyAction::Conflict => {}
+                // The other actions are only counted.
+                _ => continue,
+            }
+
+            if action.is_write() {
+                stages.insert(stage);
+            }
             let mod_revision = live.map_or(0, |live| live.mod_revision);
             steps.push(&Step { key, action: action.into(), mod_revision, value_offset, stage })?;
         }
-        let values = earlier_values.map_or_else(|| copy.reopen(), SpoolWriter::finish)?;
+
+        let values = match before_values {
+            Some(values) => values.finish()?,
+            None => copy.reopen()?,
+        };
         Ok(Self { steps: steps.finish()?, values, stages, counts })
     }
+}
+
+/// Returns true if a step was read successfully, and deletes its key.
+fn is_delete(step: &Result<Step>) -> bool {
+    step.as_ref().is_ok_and(|step| step.action() == KeyAction::Delete)
 }
 
 #[cfg(test)]
@@ -382,7 +469,7 @@ mod tests {
             let entry = Entry::new(b"k", action, &past.value().unwrap_or_default(), written_at);
             let known = before.kv.as_ref().filter(|_| mode.overwrites || mode.deletes_new);
             let reverse = |key: &Model| {
-                decide_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)
+                guess_reverse(mode, Versions { past: past.kv.as_ref(), live: key.kv.as_ref() }, known, planned_at)
             };
             // A key that is missing again looks as the restore has left it.
             let is_as_restored = !is_written_since || (past.kv.is_none() && key.kv.is_none());

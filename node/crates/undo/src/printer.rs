@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 /// The most keys or objects that one line names.
 const NAMES_MAX: usize = 10;
 
+/// Prints text or one JSON object to standard output. [`Self::flush`] reports a failed write.
 pub(super) struct Printer {
     out: BufWriter<Stdout>,
     /// The first error. Nothing is written after it.
@@ -26,29 +27,36 @@ impl Printer {
         Self { out: BufWriter::new(io::stdout()), failure: None, separator: "{" }
     }
 
-    /// Whether further output is lost, as when `head` has ended.
+    /// Returns true if a write has failed, so that further output is lost, as when `head` has closed the pipe.
     pub(super) fn is_closed(&self) -> bool {
         self.failure.is_some()
     }
 
+    /// Prints bytes as they are, unless an earlier write has failed.
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
         if self.failure.is_none() {
             self.failure = self.out.write_all(bytes).err();
         }
     }
 
+    /// Prints one line, with its control characters escaped.
     pub(super) fn line(&mut self, text: &str) {
         self.bytes(escaped(text).as_bytes());
         self.bytes(b"\n");
     }
 
-    /// Prints a value as its lines of text, or else as `hex:00ff`.
+    /// Prints a value as indented lines of text. A value that is not plain text is printed as `hex:00ff`, and so is a
+    /// text that itself starts with `hex:`.
     pub(super) fn value(&mut self, indent: &str, value: &[u8]) {
-        match std::str::from_utf8(value) {
-            Ok(text) if escaped_lines(text) == text && !text.starts_with("hex:") => {
-                text.split('\n').for_each(|line| self.bytes(format!("{indent}{line}\n").as_bytes()));
+        if let Ok(text) = std::str::from_utf8(value)
+            && escaped_lines(text) == text
+            && !text.starts_with("hex:")
+        {
+            for line in text.split('\n') {
+                self.bytes(format!("{indent}{line}\n").as_bytes());
             }
-            Ok(_) | Err(_) => self.line(&format!("{indent}hex:{}", hex(value))),
+        } else {
+            self.line(&format!("{indent}hex:{}", hex(value)));
         }
     }
 
@@ -59,11 +67,13 @@ impl Printer {
         }
     }
 
+    /// Begins an array as the member `name` of the JSON object that is being printed.
     pub(super) fn open_array(&mut self, name: &str) {
         self.member(&format!("{}:[", json!(name)));
         self.separator = "";
     }
 
+    /// Adds a value to the open JSON array.
     pub(super) fn item(&mut self, value: &Value) {
         self.member(&value.to_string());
     }
@@ -77,6 +87,7 @@ impl Printer {
         self.bytes(b"}\n");
     }
 
+    /// Prints the next member of the JSON object or array, after the separator that it needs.
     fn member(&mut self, json: &str) {
         let separator = std::mem::replace(&mut self.separator, ",");
         self.bytes(separator.as_bytes());
@@ -84,26 +95,30 @@ impl Printer {
         self.bytes(escaped(json).as_bytes());
     }
 
-    /// Fails if anything could not be written. A closed pipe is not an error.
+    /// Flushes the output. Fails if anything could not be written. A closed pipe is not an error.
     pub(super) fn flush(&mut self) -> Result<()> {
         if self.failure.is_none() {
             self.failure = self.out.flush().err();
         }
-        self.failure.take_if(|error| error.kind() != io::ErrorKind::BrokenPipe).map_or(Ok(()), Err).context(UNWRITABLE)
+
+        match self.failure.take_if(|error| error.kind() != io::ErrorKind::BrokenPipe) {
+            Some(error) => Err(error).context(UNWRITABLE),
+            None => Ok(()),
+        }
     }
 }
 
-/// A value's bytes, and its text if it is UTF-8.
+/// Returns the JSON fields of a value: its bytes in Base64, and its text if it is UTF-8.
 pub(super) fn value_json(value: &[u8]) -> Value {
     json!({ "value": std::str::from_utf8(value).ok(), "value_base64": STANDARD.encode(value) })
 }
 
-/// A count with its noun, such as `1 key` or `2 keys`.
+/// Returns a count with its noun, such as `1 key` or `2 keys`.
 pub(super) fn keys_text(count: u64) -> String {
     format!("{count} {}", if count == 1 { "key" } else { "keys" })
 }
 
-/// Keeps the first names, and counts the others.
+/// A list of names for a message. It keeps the first names, and counts the others.
 #[derive(Default)]
 pub(super) struct Names {
     first: Vec<String>,
@@ -111,16 +126,22 @@ pub(super) struct Names {
 }
 
 impl Names {
+    /// Adds a name, or only counts it if the list is full.
     pub(super) fn add(&mut self, name: &str) {
-        match self.first.len() < NAMES_MAX {
-            true => self.first.push(name.to_owned()),
-            false => self.more += 1,
+        if self.first.len() < NAMES_MAX {
+            self.first.push(name.to_owned());
+        } else {
+            self.more += 1;
         }
     }
 
-    /// `None` without a name.
+    /// Returns the list as text, such as `a, b and 3 more`. Returns `None` if the list is empty.
     pub(super) fn text(&self) -> Option<String> {
-        let more = if self.more == 0 { String::new() } else { format!(" and {} more", self.more) };
-        (!self.first.is_empty()).then(|| format!("{}{more}", self.first.join(", ")))
+        if self.first.is_empty() {
+            return None;
+        }
+
+        let names = self.first.join(", ");
+        if self.more == 0 { Some(names) } else { Some(format!("{names} and {} more", self.more)) }
     }
 }

@@ -1,8 +1,8 @@
-//! Records of unfinished restores, so that the same command continues with the same moment and the same plan.
+//! Records of unfinished restores, so that the same command continues with the same revision and the same plan.
 //!
-//! Without one, `--time '10m ago'` would mean a later moment, and `--overwrite` would replace what others wrote during
-//! the first run. A record is a file in the user's cache directory, and holds no key. The printed command does without
-//! it.
+//! Without a record, `--time '10m ago'` would mean a later point in time, and `--overwrite` would replace what others
+//! wrote during the first attempt. A record is a file in the user's cache directory, and holds no key. The command that
+//! a restore prints needs no record, since it has `--revision` and `--planned-at`.
 //!
 //! A second file has the hashes of the keys that the run has seen deleted, 8 bytes each. It stays until it expires,
 //! since the printed command may be run again.
@@ -27,11 +27,13 @@ const AGE_MS_MAX: u64 = 3_600_000;
 const NEUTRAL_FLAGS: [&str; 8] =
     ["--yes", "--output", "--limit", "--timeout", "--endpoints", "--work-dir", "--other-cluster", "--over-quota"];
 
-/// The identity of a restore.
+/// The identity of a restore, which all of its attempts share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Run {
     pub(super) cluster_id: u64,
+    /// The revision whose keys are restored.
     pub(super) revision: i64,
+    /// The revision at which the plan was made. Later writes are conflicts.
     pub(super) planned_at: i64,
 }
 
@@ -41,100 +43,146 @@ struct Record {
     saved_ms: u64,
 }
 
-/// The unfinished run of this command.
+/// Returns the unfinished run of this command line, or `None` if it has no record from the last hour.
 pub(super) fn find(cluster_id: u64, line: &CommandLine) -> Option<Run> {
-    read(&path(cluster_id, line)?)
+    read_record(&record_path(cluster_id, line)?)
 }
 
+/// Records `run` as the unfinished run of this command line. A failure only causes a note.
 pub(super) fn save(run: Run, line: &CommandLine) {
-    let save = || {
-        let path = with_dir(path(run.cluster_id, line))?;
-        let record = serde_json::to_vec(&Record { run, saved_ms: unix_ms() })?;
-        files::replace(&path, &path.with_extension("tmp"), &record, false)
-    };
-    if let Err(error) = save() {
-        output::say(&format!("note: this run can't be recorded ({error}), so only the printed command continues it"));
+    if let Err(error) = write_record(run, line) {
+        output::say(&format!(
+            "note: this restore can't be recorded in the cache directory ({error}). If it is interrupted, continue \
+             with the printed command, not with the one that you typed"
+        ));
     }
 }
 
-/// Ends the unfinished run of this command, if `run` has a new plan.
-pub(super) fn replace(run: Run, line: &CommandLine) {
-    find(run.cluster_id, line).filter(|unfinished| *unfinished != run).into_iter().for_each(finish);
+/// Writes the record of `run` for this command line, atomically.
+fn write_record(run: Run, line: &CommandLine) -> io::Result<()> {
+    let path = create_parent_dir(record_path(run.cluster_id, line))?;
+    let record = serde_json::to_vec(&Record { run, saved_ms: unix_ms() })?;
+    files::replace(&path, &path.with_extension("tmp"), &record, false)?;
+    Ok(())
 }
 
-/// The hashes of the keys that earlier attempts of a run have seen deleted.
+/// Removes the record of this command line's unfinished run, if `run` is another run and so supersedes it.
+pub(super) fn finish_superseded(run: Run, line: &CommandLine) {
+    if let Some(unfinished) = find(run.cluster_id, line)
+        && unfinished != run
+    {
+        finish(unfinished);
+    }
+}
+
+/// Returns the hashes of the keys that earlier attempts of a run have seen deleted.
 pub(super) fn deleted_keys(run: Run) -> Vec<u64> {
-    deletions_path(run).map(|path| read_hashes(&path)).unwrap_or_default()
+    match deletions_path(run) {
+        Some(path) => read_hashes(&path),
+        None => Vec::new(),
+    }
 }
 
-/// Empty if the file can't be read.
+/// Reads a file of hashes, 8 bytes each. Returns no hashes if the file can't be read.
 pub(super) fn read_hashes(path: &Path) -> Vec<u64> {
     let bytes = fs::read(path).unwrap_or_default();
-    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
+    let (hashes, _truncated_rest) = bytes.as_chunks();
+    hashes.iter().copied().map(u64::from_le_bytes).collect()
 }
 
+/// Encodes hashes in the format that [`read_hashes`] reads.
+pub(super) fn encode_hashes(hashes: impl Iterator<Item = u64>) -> Vec<u8> {
+    hashes.flat_map(u64::to_le_bytes).collect()
+}
+
+/// The file with the hashes of the keys that a run has seen deleted.
+///
 /// A failure to write it is not reported: a rerun reads the deletes from the history, and warns if they are compacted.
 pub(super) struct DeletionLog(File);
 
 impl DeletionLog {
+    /// Creates or replaces the file of a run, with these hashes. Returns `None` if it can't be written.
     pub(super) fn create(run: Run, hashes: impl Iterator<Item = u64>) -> Option<Self> {
-        let path = with_dir(deletions_path(run)).ok()?;
-        let bytes: Vec<u8> = hashes.flat_map(u64::to_le_bytes).collect();
-        files::replace(&path, &path.with_extension("tmp"), &bytes, false).ok().map(Self)
+        let path = create_parent_dir(deletions_path(run)).ok()?;
+        let file = files::replace(&path, &path.with_extension("tmp"), &encode_hashes(hashes), false).ok()?;
+        Some(Self(file))
     }
 
-    /// Returns false if the file is of no further use.
-    pub(super) fn append(&mut self, hashes: Vec<u64>) -> bool {
-        self.0.write_all(&hashes.into_iter().flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).is_ok()
+    /// Appends hashes. After an error, the file may end within a hash, so nothing more may be appended.
+    pub(super) fn append(&mut self, hashes: &[u64]) -> io::Result<()> {
+        self.0.write_all(&encode_hashes(hashes.iter().copied()))
     }
 }
 
-/// Removes the records of a run, whichever command has made them, and all files that have expired.
+/// Removes the records of a run, whichever command line has made them. Also removes the records that are expired or
+/// unreadable, and all other files of restores that have expired.
 pub(super) fn finish(run: Run) {
+    let Some(dir) = dir() else { return };
+
     for path in files() {
-        let is_over = match path.extension().is_some_and(|extension| extension == "json") {
-            true => read(&path).is_none_or(|found| found == run),
-            false => has_expired(&path).unwrap_or(false),
+        let is_record = path.extension().is_some_and(|extension| extension == "json");
+        let is_obsolete = if is_record {
+            read_record(&path).is_none_or(|recorded| recorded == run)
+        } else {
+            has_expired(&path).unwrap_or(false)
         };
-        if is_over {
+
+        if is_obsolete {
+            assert!(path.starts_with(&dir), "{} is not in {}", path.display(), dir.display());
             // A file that stays only makes a rerun more careful.
             fs::remove_file(path).ok();
         }
     }
 }
 
-/// The files of all restores of this user.
-pub(super) fn files() -> impl Iterator<Item = PathBuf> {
-    let entries = dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path())
+/// Lists the files of all restores of this user. What can't be listed is left out.
+pub(super) fn files() -> Vec<PathBuf> {
+    let Some(dir) = dir() else { return Vec::new() };
+    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
+    entries.flatten().map(|entry| entry.path()).collect()
 }
 
-/// Stands for a key in these files.
+/// Returns the hash that stands for a key in the files of restores, so that they reveal no key.
 pub(super) fn key_hash(key: &[u8]) -> u64 {
     u64::from_le_bytes(*Sha256::digest(key).first_chunk().expect("SHA-256 has 32 bytes"))
 }
 
-/// Creates the directory of a file.
-pub(super) fn with_dir(path: Option<PathBuf>) -> io::Result<PathBuf> {
+/// Creates the directory of the file `path`, for this user only, and returns `path`. Fails if `path` is `None`, which
+/// means that the user has no cache directory.
+pub(super) fn create_parent_dir(path: Option<PathBuf>) -> io::Result<PathBuf> {
     let path = path.ok_or_else(|| io::Error::other("HOME is not set"))?;
-    DirBuilder::new().recursive(true).mode(0o700).create(path.parent().expect("the file is in a directory"))?;
+    let parent = path.parent().expect("the file is in a directory");
+    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
     Ok(path)
 }
 
-fn deletions_path(Run { cluster_id, revision, planned_at }: Run) -> Option<PathBuf> {
+/// Returns the path of a run's [`DeletionLog`], or `None` if the user has no cache directory.
+fn deletions_path(run: Run) -> Option<PathBuf> {
+    let Run { cluster_id, revision, planned_at } = run;
     Some(dir()?.join(format!("{cluster_id:x}-{revision}-{planned_at}.deleted")))
 }
 
-fn read(path: &Path) -> Option<Run> {
-    let record: Record = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-    (unix_ms().abs_diff(record.saved_ms) <= AGE_MS_MAX).then_some(record.run)
+/// Returns the run in a record file, or `None` if the record is missing, invalid or expired.
+fn read_record(path: &Path) -> Option<Run> {
+    let bytes = fs::read(path).ok()?;
+    let record: Record = serde_json::from_slice(&bytes).ok()?;
+
+    let age_ms = unix_ms().abs_diff(record.saved_ms);
+    if age_ms > AGE_MS_MAX {
+        return None;
+    }
+    Some(record.run)
 }
 
+/// Returns the directory for the files of restores, or `None` if the user has no cache directory.
 pub(super) fn dir() -> Option<PathBuf> {
     Some(user_cache_dir()?.join("restores"))
 }
 
-fn path(cluster_id: u64, line: &CommandLine) -> Option<PathBuf> {
-    let name = Sha256::digest(format!("{cluster_id} {}", line.without(&NEUTRAL_FLAGS).canonical()));
-    Some(dir()?.join(format!("{}.json", hex(&name[..16]))))
+/// Returns the path of the record for a command line, or `None` if the user has no cache directory. Command lines that
+/// differ only in [`NEUTRAL_FLAGS`] or in the order of their flags have the same path.
+fn record_path(cluster_id: u64, line: &CommandLine) -> Option<PathBuf> {
+    let command = line.without(&NEUTRAL_FLAGS).canonical();
+    let digest = Sha256::digest(format!("{cluster_id} {command}"));
+    Some(dir()?.join(format!("{}.json", hex(&digest[..16]))))
 }

@@ -1,6 +1,7 @@
 //! Sums up a plan by prefix, so that no key hides among many others.
 //!
-//! The steps are sorted by key. They are cut between the neighbours that share the shortest prefixes.
+//! The steps are sorted by key. A *cut* between two neighbours begins a new group. Its *depth* is the length of the
+//! prefix that they share. The cuts with the smallest depths are made.
 
 use std::collections::BTreeMap;
 
@@ -30,50 +31,77 @@ impl Group {
     }
 }
 
-/// Reads the steps twice.
+/// Groups the steps of a plan by prefix, and counts the actions of each group. Calls `steps` twice, to read them twice.
 pub(super) fn by_prefix<Steps: Iterator<Item = Result<Step>>>(steps: impl Fn() -> Steps) -> Result<Vec<Group>> {
-    let (mut cuts, mut previous) = (BTreeMap::<usize, u64>::new(), None::<Bytes>);
-    for step in steps() {
-        let key = step?.key;
-        if let Some(depth) = previous.replace(key.clone()).and_then(|previous| cut_depth(&previous, &key)) {
-            *cuts.entry(depth).or_default() += 1;
-        }
-    }
-    let (mut count, mut depth_max) = (1, None);
-    for (depth, more) in cuts {
-        count += more;
-        if count > GROUPS_MAX && depth_max.is_some() {
-            break;
-        }
-        depth_max = Some(depth);
-    }
-    let (mut groups, mut previous) = (Vec::<Group>::new(), None::<Bytes>);
+    let depth_max = deepest_cut(steps())?;
+
+    let mut groups: Vec<Group> = Vec::new();
+    let mut previous_key: Option<Bytes> = None;
     for step in steps() {
         let step = step?;
-        let is_cut = |previous: Bytes| cut_depth(&previous, &step.key).is_some_and(|depth| Some(depth) <= depth_max);
-        if previous.replace(step.key.clone()).is_none_or(is_cut) {
+        let begins_group = match &previous_key {
+            Some(previous) => cut_depth(previous, &step.key).is_some_and(|depth| depth <= depth_max),
+            None => true,
+        };
+        if begins_group {
             groups.push(Group { prefix: step.key.clone(), ..Group::default() });
         }
+
         let group = groups.last_mut().expect("the first step has begun a group");
         group.prefix.truncate(shared_bytes(&group.prefix, &step.key));
-        *match step.action() {
-            KeyAction::Create => &mut group.create,
-            KeyAction::Overwrite => &mut group.overwrite,
-            KeyAction::Delete => &mut group.delete,
-            _ => &mut group.conflicts,
-        } += 1;
+        match step.action() {
+            KeyAction::Create => group.create += 1,
+            KeyAction::Overwrite => group.overwrite += 1,
+            KeyAction::Delete => group.delete += 1,
+            _ => group.conflicts += 1,
+        }
+        previous_key = Some(step.key);
     }
     Ok(groups)
 }
 
-/// The length of the prefix that two neighbours share. `None` if they only count on within one directory.
-fn cut_depth(one: &[u8], next: &[u8]) -> Option<usize> {
-    let depth = shared_bytes(one, next);
+/// Returns the greatest depth up to which all cuts can be made within [`GROUPS_MAX`] groups. The cuts of the smallest
+/// depth are always made, however many they are. Returns 0 if the steps have no cut at all.
+fn deepest_cut(steps: impl Iterator<Item = Result<Step>>) -> Result<usize> {
+    let mut cuts_by_depth: BTreeMap<usize, u64> = BTreeMap::new();
+    let mut previous_key: Option<Bytes> = None;
+    for step in steps {
+        let key = step?.key;
+        if let Some(previous) = &previous_key
+            && let Some(depth) = cut_depth(previous, &key)
+        {
+            *cuts_by_depth.entry(depth).or_default() += 1;
+        }
+        previous_key = Some(key);
+    }
 
-    let is_numbered =
-        |key: &[u8]| key[depth..].iter().all(|byte| !byte.is_ascii_alphabetic() || byte.is_ascii_hexdigit());
-    let counts_on = directory(one) == directory(next) && is_numbered(one) && is_numbered(next);
-    (!counts_on).then_some(depth)
+    let mut group_count = 1;
+    let mut depth_max = None;
+    for (depth, cuts) in cuts_by_depth {
+        group_count += cuts;
+        if group_count > GROUPS_MAX && depth_max.is_some() {
+            break;
+        }
+        depth_max = Some(depth);
+    }
+    Ok(depth_max.unwrap_or(0))
+}
+
+/// Returns the length of the prefix that two neighbouring keys share. Returns `None` if they must stay in one group,
+/// because they are in the same directory and differ only in a number, as `/orders/17` and `/orders/2f` do.
+fn cut_depth(key: &[u8], next: &[u8]) -> Option<usize> {
+    let depth = shared_bytes(key, next);
+
+    let differ_in_number = looks_like_number(&key[depth..]) && looks_like_number(&next[depth..]);
+    if directory(key) == directory(next) && differ_in_number {
+        return None;
+    }
+    Some(depth)
+}
+
+/// Returns true if the only letters in `bytes` are hexadecimal digits.
+fn looks_like_number(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| !byte.is_ascii_alphabetic() || byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// A member sends nothing while it reads a long history without a matching event.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 
+/// An open watch stream with one watcher.
 pub(super) struct Watcher {
     pub(super) link: Link,
     requests: mpsc::Sender<WatchRequest>,
@@ -28,112 +29,141 @@ pub(super) struct Watcher {
 
 /// How a read of the history has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Reading {
-    Whole,
+pub(super) enum ReadOutcome {
+    Complete,
     /// The history up to this revision is compacted, and some of it was not read.
     Compacted(i64),
 }
 
+/// Returns the request that watches `range` from `start_revision`. Large responses may come in fragments.
 pub(super) fn request_for(range: KeyRange<'_>, start_revision: i64) -> WatchCreateRequest {
-    let wire = cluster::range_request(range);
+    let range_request = cluster::range_request(range);
     WatchCreateRequest {
-        key: wire.key,
-        range_end: wire.range_end,
+        key: range_request.key,
+        range_end: range_request.range_end,
         start_revision,
         fragment: true,
         ..WatchCreateRequest::default()
     }
 }
 
-/// Visits the events up to a revision that the cluster has. After a failure, those of one revision may come twice.
+/// Calls `visit` for each event of the watch `request`, up to the revision `through`, which the cluster must already
+/// have. It resumes after transient failures, so the events of one revision may be visited twice.
 pub(super) fn read(
     cluster: &Cluster,
     mut request: WatchCreateRequest,
     through: i64,
     visit: &mut dyn FnMut(Event) -> Result<()>,
-) -> Result<Reading> {
-    let (mut retry, mut open) = (Retry::default(), None::<Watcher>);
+) -> Result<ReadOutcome> {
+    let mut retry = Retry::default();
+    let mut open_watcher: Option<Watcher> = None;
     while request.start_revision <= through {
-        let link = open.as_ref().map_or_else(|| cluster.link(), |watcher| watcher.link.clone());
-        let watcher = open.take().map_or_else(|| Watcher::start(cluster, link.clone(), &request), Ok);
-        let response = match watcher.and_then(|watcher| open.insert(watcher).next_while_served(cluster)) {
+        let Some(watcher) = &mut open_watcher else {
+            let link = cluster.link();
+            match Watcher::start(cluster, link.clone(), &request) {
+                Ok(watcher) => open_watcher = Some(watcher),
+                Err(status) => cluster.recover(&link, status, &mut retry)?,
+            }
+            continue;
+        };
+
+        let response = match watcher.next_while_member_answers(cluster) {
             Ok(response) => response,
             Err(status) => {
-                open = None;
+                let link = watcher.link.clone();
+                open_watcher = None;
                 cluster.recover(&link, status, &mut retry)?;
                 continue;
             }
         };
         if response.compact_revision > 0 {
-            return Ok(Reading::Compacted(response.compact_revision));
+            return Ok(ReadOutcome::Compacted(response.compact_revision));
         }
         if progress_of(&response).is_some_and(|revision| revision >= through) {
             break;
         }
+
         for event in response.events {
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             if revision > request.start_revision {
-                (request.start_revision, retry) = (revision, Retry::default());
+                // A new watcher would resume here. After this progress, its retries get the whole timeout again.
+                request.start_revision = revision;
+                retry = Retry::default();
             }
             if revision <= through {
                 visit(event)?;
             }
         }
     }
-    Ok(Reading::Whole)
+    Ok(ReadOutcome::Complete)
 }
 
-/// The revision up to which all events have arrived, if the response is a progress notification.
+/// Returns the revision up to which all events have arrived, or `None` if the response is not a progress notification.
 pub(super) fn progress_of(response: &WatchResponse) -> Option<i64> {
-    response.header.filter(|_| !response.created && response.events.is_empty()).map(|header| header.revision)
+    let is_progress_notification = !response.created && response.events.is_empty();
+    if !is_progress_notification {
+        return None;
+    }
+    response.header.map(|header| header.revision)
 }
 
-/// Fails if the watch has ended for another reason than a compaction.
-pub(super) fn checked(response: Option<WatchResponse>) -> Result<WatchResponse, Status> {
+/// Returns the response of a watch stream, where `None` is the end of the stream. Fails if the watch has ended for
+/// another reason than a compaction.
+pub(super) fn check_response(response: Option<WatchResponse>) -> Result<WatchResponse, Status> {
     match response {
-        None => Err(Status::unavailable("the watch has ended")),
+        None => Err(Status::unavailable("the member closed the watch stream")),
         Some(response) if !response.canceled || response.compact_revision > 0 => Ok(response),
         Some(response) if response.cancel_reason.contains("permission denied") => {
             Err(Status::permission_denied("etcdserver: permission denied"))
         }
-        Some(response) => Err(Status::unavailable(format!("the watch has ended: {}", response.cancel_reason))),
+        Some(response) => {
+            Err(Status::unavailable(format!("the member canceled the watch: {}", response.cancel_reason)))
+        }
     }
 }
 
 impl Watcher {
+    /// Opens a watch stream over `link`, and sends the request that creates the watcher.
     pub(super) fn start(cluster: &Cluster, link: Link, create: &WatchCreateRequest) -> Result<Self, Status> {
         let (requests, queue) = mpsc::channel(1);
-        requests.try_send(request(RequestUnion::CreateRequest(create.clone()))).expect("the queue is empty");
+        let create = watch_request(RequestUnion::CreateRequest(create.clone()));
+        requests.try_send(create).expect("the queue is empty");
+
         let mut client = WatchClient::new(link.service()).max_decoding_message_size(usize::MAX);
         let responses = cluster.wait(client.watch(ReceiverStream::new(queue)))?.into_inner();
         Ok(Self { link, requests, responses })
     }
 
-    /// Asks for a progress notification until any response comes.
+    /// Returns the next response, and asks for progress notifications until one comes. `None` is the end of the stream.
     pub(super) async fn next_or_progress(&mut self) -> Result<Option<WatchResponse>, Status> {
         loop {
             // If the queue is full, a request is on its way. If it is closed, the stream says why.
-            self.requests.try_send(request(RequestUnion::ProgressRequest(WatchProgressRequest {}))).ok();
+            let progress_request = watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            self.requests.try_send(progress_request).ok();
+
             if let Ok(response) = tokio::time::timeout(PROGRESS_INTERVAL, self.responses.message()).await {
                 return response;
             }
         }
     }
 
-    /// Waits beyond `--timeout`, as long as the member answers other calls.
-    fn next_while_served(&mut self, cluster: &Cluster) -> Result<WatchResponse, Status> {
+    /// Returns the next response. It waits beyond `--timeout`, up to [`SILENCE_MAX`], while the member answers other
+    /// calls.
+    fn next_while_member_answers(&mut self, cluster: &Cluster) -> Result<WatchResponse, Status> {
         let silence = Stopwatch::start();
         loop {
             match cluster.wait(self.next_or_progress()) {
+                Ok(response) => return check_response(response),
                 Err(status) if status.code() == Code::DeadlineExceeded && silence.elapsed() < SILENCE_MAX => {
+                    // A member that does not answer this either is down, and not just busy with the history.
                     cluster.wait(cluster::header(self.link.service()))?;
                 }
-                response => return checked(response?),
+                Err(status) => return Err(status),
             }
         }
     }
 }
 
-fn request(request: RequestUnion) -> WatchRequest {
+fn watch_request(request: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(request) }
 }

@@ -293,7 +293,7 @@ async fn a_lost_increment_is_named_and_no_row_is_undone_in_part() {
     let refused =
         shell.keys(&format!("restore --prefix /a/ --revision {before} --through {through} {from} --yes")).await;
     assert!(
-        refused.code == 1 && refused.err.contains(&format!("lacks the writes of revision {}", before + 1)),
+        refused.code == 1 && refused.err.contains(&format!("does not have the writes of revision {}", before + 1)),
         "{refused:?}"
     );
     undo(shell, &log["entries"][0], "").await.json();
@@ -388,7 +388,7 @@ async fn a_key_that_a_row_has_given_a_lease_is_named() {
     let lease = client.lease.clone().lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().into_inner().id;
     let through = client.commit([Request::RequestPut(PutRequest { lease, ..kv::put("/a/1", "bad") })]).await;
     let plan = shell.keys(&format!("restore --all --revision {before} --through {through}")).await;
-    assert!(plan.err.contains("have got a lease since, and stay: /a/1"), "{plan:?}");
+    assert!(plan.err.contains("are not restored, because they have a lease now: /a/1"), "{plan:?}");
 }
 
 #[tokio::test]
@@ -405,7 +405,7 @@ async fn a_restore_that_may_not_fit_the_quota_needs_a_flag() {
     let command = plan["command"].as_str().unwrap();
     let refused = shell.wait(shell.start(command)).await;
     assert!(refused.code == 1 && refused.err.contains("nothing was written"), "{refused:?}");
-    assert!(refused.err.contains("takes the history that other restores and a reverse need"), "{refused:?}");
+    assert!(refused.err.contains("removes the history that other restores and --reverse need"), "{refused:?}");
     assert_eq!(content(&client).await, Pairs::new());
 
     // The remedy takes the history, and the plan's copy stands in for it.

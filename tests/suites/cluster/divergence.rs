@@ -124,7 +124,10 @@ async fn a_snapshot_of_a_fork_that_has_compacted_all_its_differences_deletes_no_
     cluster.members[0].flags.push("--rebuild-if-damaged".to_owned());
     cluster.members[0].start();
     cluster.members[0].wait_for_log("the former data is kept");
-    eventually!(status(&cluster.members[1]).contains("it has writes that the cluster lacks"), "it is only a doubt");
+    eventually!(
+        status(&cluster.members[1]).contains("copy has writes that the cluster does not have"),
+        "it is only a doubt"
+    );
     assert_eq!(salvaged(&copy_of(&cluster.members[0]), "k4").await, "lost");
 }
 

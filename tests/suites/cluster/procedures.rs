@@ -152,7 +152,7 @@ async fn recover_from_two_histories(site: &mut Site) {
     site.add_learner().await;
 
     let copy = copy_of(&site.members[0]);
-    let status = site.status_with("it has writes that the cluster lacks").await;
+    let status = site.status_with("copy has writes that the cluster does not have").await;
     let salvage = spans(&status).find(|span| span.starts_with("kuorum snapshot salvage ./a-")).unwrap();
     site.run(salvage);
     let file = site.home().join(salvage.split(' ').nth(3).unwrap());
@@ -160,6 +160,6 @@ async fn recover_from_two_histories(site: &mut Site) {
     let temporary = Member::started(&site.members[0].subject, &[&flag]).await;
     assert_eq!(get(&mut temporary.client(), "k", false).await.unwrap(), "of the wrong side");
     fs::remove_dir_all(copy).unwrap();
-    eventually!(!site.status().contains("it has writes that the cluster lacks"), "{}", site.status());
+    eventually!(!site.status().contains("copy has writes that the cluster does not have"), "{}", site.status());
     site.check_is_whole("v").await;
 }

@@ -52,7 +52,7 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
             eventually!(says_why(run_with(&[], &Vec::from_iter(words.split(' '))).out), "{words} hides it");
         }
     }
-    assert!(!status_of(member).contains("have taken over"));
+    assert!(!status_of(member).contains("has taken over"));
     ask(member, &["rollback", "keep-week"]).json();
     eventually!(!metrics(member).contains(why[1]), "the alert stays");
     let old = cluster.client(0).kv.range(pb::RangeRequest { revision, ..kv::get("k") }).await.unwrap();
@@ -79,7 +79,7 @@ async fn status_tells_when_the_flags_take_over_and_when_a_write_passes_unchecked
 
     let db_bytes = cluster.client(0).maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner().db_size;
     quota(member, &["set", &(db_bytes * 10 / 9).to_string()]).json();
-    eventually!(status_of(member).contains("the flags have taken over"), "{}", status_of(member));
+    eventually!(status_of(member).contains("auto compaction has taken over"), "{}", status_of(member));
     let first = pb::RangeRequest { revision: 1, ..kv::get("k") };
     eventually!(cluster.client(0).kv.range(first.clone()).await.is_err(), "nothing is compacted");
 }

@@ -1,5 +1,5 @@
-//! No problem of `kuorum status` goes without a drill, an alert rule and a section of the manual. Notes need only the section.
-//! No alert goes without a severity and a page of the manual.
+//! No problem of `kuorum status` goes without a drill, an alert rule and a section of the manual. Notes need only the
+//! section. No alert goes without a severity and a page of the manual.
 
 use crate::documents::problem_of;
 use crate::workspace;
@@ -11,31 +11,60 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(workspace().join(path)).unwrap()
 }
 
-/// The code and the line of each problem in the table.
-fn codes_of(source: &str) -> impl Iterator<Item = (&str, &str)> {
-    let table =
-        source.lines().skip_while(|line| !line.contains("const CODES")).skip(1).take_while(|line| *line != "];");
-    table.map(|line| (line.split('"').nth(1).unwrap(), line))
+/// One row of the table of problem codes.
+#[derive(Debug)]
+struct Code {
+    name: String,
+    severity_max: String,
+}
+
+/// Reads the table of problem codes, whose rows have the form `Variant = "name", Severity;`.
+fn problem_codes() -> Vec<Code> {
+    let source = read(PROBLEMS);
+    let (_, table) = source.split_once("\nproblem_codes! {\n").unwrap();
+
+    let mut codes = Vec::new();
+    for row in table.lines().take_while(|row| *row != "}") {
+        let (_, values) = row.split_once('"').unwrap();
+        let (name, severity_max) = values.trim_end_matches(';').split_once("\", ").unwrap();
+        assert!(["Note", "Warning", "Critical"].contains(&severity_max), "{row}");
+        codes.push(Code { name: name.to_owned(), severity_max: severity_max.to_owned() });
+    }
+    codes
+}
+
+/// Returns the text of each alert rule. The first line of each is its name.
+fn alerts_of(rules: &str) -> Vec<&str> {
+    rules.split("- alert: ").skip(1).collect()
+}
+
+/// Returns the rules that select this problem code.
+fn alerts_for<'a>(rules: &'a str, code: &str) -> Vec<&'a str> {
+    let selector = format!(r#"code="{code}""#);
+    alerts_of(rules).into_iter().filter(|alert| alert.contains(&selector)).collect()
 }
 
 #[test]
 fn each_problem_has_a_drill_a_rule_and_a_section() {
-    let source = read(PROBLEMS);
     let drills = read("tests/suites/cluster/drills.rs");
     let rules = read(RULES);
     let manual = read("node/docs/troubleshooting.md");
-    let codes = Vec::from_iter(codes_of(&source).map(|(code, line)| (code, line.contains("Note"))));
+    let codes = problem_codes();
+    // The codes that the drills expect, as they stand in the source.
     let seen: String = drills.split(".sees(&[").skip(1).filter_map(|rest| rest.split(']').next()).collect();
     assert!(codes.len() > 20, "{codes:?}");
-    for (code, is_note) in codes {
+
+    for Code { name: code, severity_max } in codes {
         let (_, rest) = manual.split_once(&format!("### {code}\n")).unwrap_or_else(|| panic!("{code} has no section"));
         let section = rest.split("\n#").next().unwrap();
         // `status` prints this path, so the problem and its alerts lead to one entry.
         let url = format!("runbook_url: node/docs/troubleshooting.md#{code}\n");
-        for alert in rules.split("- alert: ").filter(|alert| alert.contains(&format!(r#"code="{code}""#))) {
+        for alert in alerts_for(&rules, &code) {
             let name = alert.lines().next().unwrap();
             assert!(alert.contains(&url) && section.contains(name), "{name} and the section {code} do not match");
         }
+
+        let is_note = severity_max == "Note";
         assert!(is_note || rules.contains(&format!(r#"kuorum_problem{{code="{code}"}}"#)), "{code} has no alert rule");
         assert!(is_note || seen.contains(&format!("{code:?}")), "{code} has no drill");
     }
@@ -44,7 +73,7 @@ fn each_problem_has_a_drill_a_rule_and_a_section() {
 #[test]
 fn each_alert_has_a_severity_and_a_section() {
     let rules = read(RULES);
-    let alerts = Vec::from_iter(rules.split("- alert: ").skip(1));
+    let alerts = alerts_of(&rules);
     assert!(alerts.len() > 30, "there are {} alerts", alerts.len());
     for alert in &alerts {
         let name = alert.lines().next().unwrap();
@@ -55,9 +84,12 @@ fn each_alert_has_a_severity_and_a_section() {
         assert!(url.starts_with("node/docs/") && url.contains(".md#"), "{name} names no section of the manual");
         assert_eq!(problem_of(&workspace().join("README.md"), url), None, "{name}");
     }
-    for (code, _) in codes_of(&read(PROBLEMS)).filter(|(_, line)| line.contains("Critical")) {
-        let pages = |alert: &&str| alert.contains(&format!(r#"code="{code}""#)) && alert.contains("severity: critical");
-        assert!(alerts.iter().any(pages), "{code} is critical, but pages nobody");
+
+    for Code { name: code, severity_max } in problem_codes() {
+        if severity_max == "Critical" {
+            let pages = alerts_for(&rules, &code).iter().any(|alert| alert.contains("severity: critical"));
+            assert!(pages, "{code} is critical, but pages nobody");
+        }
     }
 }
 

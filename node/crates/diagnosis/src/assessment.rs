@@ -9,7 +9,8 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
-use crate::codes::CODES;
+use crate::codes::ProblemCode;
+use crate::quorum::member_serves_reads;
 use crate::timeline::merge_events;
 use crate::{backup_lag, backup_targets, problems, states};
 
@@ -40,77 +41,97 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
     observation.members.sort_by(|one, other| one.name.cmp(&other.name));
     let leader = leader_of(&observation);
     let committed = commit_index_of(&observation);
+
     let mut members = observation.members;
+    let mut event_lists = Vec::new();
     for member in &mut members {
-        states::read_settings(member);
+        states::copy_settings_from_state(member);
         member.is_leader = member.id == leader;
-        member.lag = member.report.as_ref().map_or(0, |report| committed.saturating_sub(report.applied));
+        member.lag = 0;
+        if let Some(report) = &mut member.report {
+            member.lag = committed.saturating_sub(report.applied);
+            // The status has the events once, and not in each report.
+            event_lists.push(std::mem::take(&mut report.events));
+        }
     }
-    let event_lists =
-        members.iter_mut().flat_map(|member| &mut member.report).map(|report| std::mem::take(&mut report.events));
-    let events = merge_events(event_lists);
-    let (off, policies): (Vec<_>, Vec<_>) =
+
+    let (policies_off, policies): (Vec<_>, Vec<_>) =
         observation.policies.into_iter().partition(|policy| policy.mode() == PluginMode::Off);
-    let informed = backup_targets::informed(&members);
+    let backup_reports = members.iter().filter_map(backup_targets::report_of);
+    let informed_reports = backup_targets::informed_reports(&members);
     let mut status = ClusterStatusResponse {
         cluster_id: observation.cluster_id.0,
         member_id: observation.member_id.0,
-        last_backup: newest_backup(
-            members.iter().filter_map(|member| backup_targets::report_of(member)?.last.as_ref()),
-        ),
-        last_verified_backup: newest_backup(informed.iter().filter_map(|report| report.last_verified.as_ref())),
-        backups_read_ms: informed.iter().filter_map(|report| report.read_ms).max(),
+        last_backup: newest_backup(backup_reports.filter_map(|report| report.last.as_ref())),
+        last_verified_backup: newest_backup(informed_reports.iter().filter_map(|report| report.last_verified.as_ref())),
+        backups_read_ms: informed_reports.iter().filter_map(|report| report.read_ms).max(),
         members,
         alarms: observation.alarms,
         quota_warning: observation.quota_warning,
         policies,
         now_ms: observation.now_ms,
-        events,
+        events: merge_events(event_lists.into_iter()),
         ..ClusterStatusResponse::default()
     };
-    // A member measures the age a moment after the listing that has found its backups gone.
-    let age_ms_min = u64::from(status.last_backup.is_none());
+
+    // An age of 0 says that all writes are backed up, which is false without a backup. A member can still report it,
+    // because it measures the age shortly after the listing that found its backups gone.
+    let age_ms_min = if status.last_backup.is_none() { 1 } else { 0 };
     status.unsaved_age_ms = backup_lag::unsaved_age_ms(&status).map(|age_ms| age_ms.max(age_ms_min));
+
     status.problems = problems::find(&status, &observation.endpoint, &[]);
-    backup_lag::name_idle_target(&mut status.problems, &off);
+    backup_lag::name_target_that_is_off(&mut status.problems, &policies_off);
     set_health(&mut status);
     status
 }
 
-/// The status of a cluster in which no member serves it, from the states that members have told a client.
-pub fn assess_states(told: &[MemberState], now_ms: u64) -> ClusterStatusResponse {
-    let best = told.iter().flat_map(|state| &state.data).max_by_key(|data| (data.last_term, data.last_index));
-    let mut members = match best {
-        Some(data) => Vec::from_iter(data.members.iter().map(unreached_member)),
-        None => Vec::from_iter(
-            told.iter().map(|state| MemberStatus { name: state.name.clone(), ..MemberStatus::default() }),
-        ),
-    };
-    members.sort_by(|one, other| one.name.cmp(&other.name));
-    let cluster_id = best.map_or(0, |data| data.history.cluster.0);
-    let mut status = ClusterStatusResponse { cluster_id, members, now_ms, ..ClusterStatusResponse::default() };
-    reassess(&mut status, "", told);
+/// Concludes the status of a cluster in which no member serves it, from the states that a client got from the members.
+pub fn assess_states(states: &[MemberState], now_ms: u64) -> ClusterStatusResponse {
+    let mut status = ClusterStatusResponse { now_ms, ..ClusterStatusResponse::default() };
+
+    // The member with the most recent Raft log has the most recent member list.
+    let summaries = states.iter().filter_map(|state| state.data.as_ref());
+    if let Some(newest) = summaries.max_by_key(|data| (data.last_term, data.last_index)) {
+        status.cluster_id = newest.history.cluster.0;
+        status.members = newest.members.iter().map(unreached_member).collect();
+    } else {
+        for state in states {
+            status.members.push(MemberStatus { name: state.name.clone(), ..MemberStatus::default() });
+        }
+    }
+    status.members.sort_by(|one, other| one.name.cmp(&other.name));
+
+    reassess(&mut status, "", states);
     status
 }
 
-/// Assesses a status again if members have told a client more than they told the serving member.
-pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, told: &[MemberState]) {
-    let before = status.members.clone();
-    let outsiders = states::merge(status, told);
+/// Adds the states that a client got directly from the members. If they say more than the serving member knew, finds
+/// the problems again. `endpoint` is the operator's URL of the serving member, or empty.
+pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, states: &[MemberState]) {
+    let members_before = status.members.clone();
+    let outsiders = states::merge(status, states);
     // An older build passes the states on without reading all of them.
-    status.members.iter_mut().for_each(states::read_settings);
-    if outsiders.is_empty() && status.members == before {
+    for member in &mut status.members {
+        states::copy_settings_from_state(member);
+    }
+    if outsiders.is_empty() && status.members == members_before {
         return;
     }
-    let found = problems::find(status, endpoint, &outsiders);
-    // A later build may know more problems.
-    status.problems.retain(|problem| CODES.iter().all(|(code, _)| *code != problem.code));
-    status.problems.splice(..0, found);
-    status.problems.sort_by_key(|problem| Reverse(problem.severity));
+
+    let mut problems = problems::find(status, endpoint, &outsiders);
+    // The serving member may run a later build. This build can't find the problems that only that one knows.
+    for problem in std::mem::take(&mut status.problems) {
+        if ProblemCode::of(&problem).is_none() {
+            problems.push(problem);
+        }
+    }
+    problems.sort_by_key(|problem| Reverse(problem.severity));
+
+    status.problems = problems;
     set_health(status);
 }
 
-/// A member of which only its entry in the member list is known.
+/// Returns the status of a member of which only its entry in the member list is known.
 pub fn unreached_member(member: &Member) -> MemberStatus {
     MemberStatus {
         id: member.id.0,
@@ -123,21 +144,28 @@ pub fn unreached_member(member: &Member) -> MemberStatus {
     }
 }
 
-/// The leader of the newest reported term, or 0. The serving member's own view counts only without any report.
+/// Returns the ID of the leader in the newest reported term, or 0 if there is none. The serving member's own view
+/// counts only if no member has reported.
 fn leader_of(observation: &Observation) -> u64 {
-    let newest = reports(&observation.members).max_by_key(|report| (report.term, report.leader != 0));
-    newest.map_or(observation.leader.map_or(0, |leader| leader.0), |report| report.leader)
+    // Within one term, a member that knows the leader wins over one that does not.
+    match reports(&observation.members).max_by_key(|report| (report.term, report.leader != 0)) {
+        Some(newest) => newest.leader,
+        None => observation.leader.map_or(0, |leader| leader.0),
+    }
 }
 
-/// The index against which lag is measured. The serving member may lag itself. Then the others' commit indexes show it.
+/// Returns the commit index against which each member's lag is measured.
 fn commit_index_of(observation: &Observation) -> u64 {
-    let own = observation.members.iter().find(|member| member.id == observation.member_id.0);
-    if own.and_then(|own| own.report.as_ref()).is_some_and(|report| report.serves_reads) {
+    let serving = observation.members.iter().find(|member| member.id == observation.member_id.0);
+    if serving.is_some_and(member_serves_reads) {
         return observation.committed;
     }
+
+    // The serving member may lag itself. Then the commit indexes of the others show that.
     reports(&observation.members).map(|report| report.committed).max().unwrap_or(0)
 }
 
+/// Returns the backup with the highest revision, and of several the latest.
 fn newest_backup<'a>(backups: impl Iterator<Item = &'a Backup>) -> Option<Backup> {
     backups.max_by_key(|backup| (backup.revision, backup.taken_ms)).cloned()
 }
@@ -146,9 +174,13 @@ fn reports(members: &[MemberStatus]) -> impl Iterator<Item = &MemberReport> {
     members.iter().filter_map(|member| member.report.as_ref())
 }
 
+/// Sets the health to the severity of the first problem, which is the worst. A note leaves the cluster healthy.
 fn set_health(status: &mut ClusterStatusResponse) {
-    let worst = status.problems.first().map(|problem| problem.severity());
-    status.set_health(worst.filter(|worst| *worst != Severity::Note).unwrap_or(Severity::Ok));
+    let health = match status.problems.first().map(|problem| problem.severity()) {
+        None | Some(Severity::Note) => Severity::Ok,
+        Some(worst) => worst,
+    };
+    status.set_health(health);
 }
 
 #[cfg(test)]
@@ -176,6 +208,15 @@ mod tests {
             policies: Vec::new(),
             endpoint: String::new(),
         })
+    }
+
+    #[test]
+    fn a_problem_that_only_a_later_build_knows_outlasts_a_reassessment() {
+        let mut status = check([None, None, None]);
+        status.problems[0].code = "of-a-later-build".to_owned();
+        let unknown = status.problems[0].clone();
+        reassess(&mut status, "", &[MemberState { name: "n2".to_owned(), ..MemberState::default() }]);
+        assert!(status.problems.contains(&unknown), "{:?}", status.problems);
     }
 
     #[test]

@@ -1,4 +1,7 @@
-//! The age of the oldest write that no backup has, and the problems that follow from it.
+//! The backup lag, and the problems that follow from it.
+//!
+//! The lag, or *unsaved age*, is the age of the oldest write that no backup has. The *tail* keeps it short: it copies
+//! the newest writes to the backup target between two backups.
 
 use kuorum_base::command::{BackupAction, Command};
 use kuorum_member::member_state::BackupReach;
@@ -6,91 +9,156 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
-use crate::codes::problem;
-use crate::remedies::Remedies;
+use crate::backup_targets::report_of;
+use crate::codes::{ProblemCode, on_member, problem};
+use crate::quorum::member_serves_reads;
+use crate::remedies::{Remedies, has_kind};
 use crate::state_json::state_of;
 
-/// The age by the members that know of the newest backup. Of those the greatest counts, since a member that has caught
-/// up dates the writes too late. A member that is cut off does not know the newest writes, so it counts only if all
-/// are.
+/// Returns the age of the oldest write that no backup has, from the ages that the members report. 0 means that all
+/// writes are backed up, and `None` that no member reports an age.
 pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
-    let is_current = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.serves_reads);
-    let aged = || reports(status).filter(|(_, report)| report.unsaved_age_ms.is_some());
-    let has_current = aged().any(|(member, _)| is_current(member));
-    let counted = || aged().filter(|(member, _)| is_current(member) || !has_current).map(|(_, report)| report);
-    let best = counted().filter_map(|report| report.saved_index.zip(report.unsaved_age_ms)).max();
-    // An older build does not tell what it knows. It may know more.
-    let of_older = counted().filter(|report| report.saved_index.is_none()).filter_map(|report| report.unsaved_age_ms);
-    // Only a known backup gives 0. A member that has just started reports that age before it has looked for one.
-    let best = best.map(|(saved_index, age_ms)| if saved_index == 0 { age_ms.max(1) } else { age_ms });
-    of_older.chain(best).min()
+    // A member that is cut off does not know the newest writes, so it counts only if all members are cut off.
+    let has_current_member =
+        backup_reports(status).any(|(member, report)| report.unsaved_age_ms.is_some() && member_serves_reads(member));
+
+    let mut candidates_ms = Vec::new();
+    let mut indexes_and_ages = Vec::new();
+    for (member, report) in backup_reports(status) {
+        let Some(age_ms) = report.unsaved_age_ms else { continue };
+        if has_current_member && !member_serves_reads(member) {
+            continue;
+        }
+        match report.saved_index {
+            Some(saved_index) => indexes_and_ages.push((saved_index, age_ms)),
+            // An older build does not report which backup it knows. It may know a newer one than the others.
+            None => candidates_ms.push(age_ms),
+        }
+    }
+
+    // Only the members that know the newest backup count. Of their ages the greatest is right, because a member that
+    // has caught up dates the writes too late.
+    if let Some((saved_index, age_ms)) = indexes_and_ages.into_iter().max() {
+        // Only a known backup gives 0. A member that has just started reports 0 before it has looked for a backup.
+        let knows_backup = saved_index > 0;
+        candidates_ms.push(if knows_backup { age_ms } else { age_ms.max(1) });
+    }
+    candidates_ms.into_iter().min()
 }
 
-/// Whether members have a backup target, and none has listed it yet. The target may then have any backups.
+/// Returns true if members have a backup target, and none has listed it yet. The target may then have any backups.
 pub fn is_target_unlisted(status: &ClusterStatusResponse) -> bool {
-    let is_unlisted = |member| state_of(member).is_some_and(|state| state.backup_reach() == Some(BackupReach::Unknown));
-    reports(status).next().is_some() && reports(status).all(|(member, _)| is_unlisted(member))
+    has_any_target(status) && backup_reports(status).all(|(member, _)| has_not_listed(member))
 }
 
-pub(crate) fn problems(remedies: &Remedies<'_>) -> Vec<Problem> {
-    let status = remedies.status;
-    let troubled = reports(status).filter(|(_, report)| !report.tail_trouble.is_empty());
-    let mut all = Vec::from_iter(troubled.map(|(member, report)| {
-        let text = format!("has trouble with the tail of the backups: {}", report.tail_trouble);
-        let list = remedies.at([member], Command::Backup(BackupAction::List));
+fn has_not_listed(member: &MemberStatus) -> bool {
+    state_of(member).is_some_and(|state| state.backup_reach() == Some(BackupReach::Unknown))
+}
+
+/// Returns the problems of the tail, of members without a target, and of too much lag.
+pub(crate) fn find(remedies: &Remedies<'_>) -> Vec<Problem> {
+    let mut problems = find_tail_failures(remedies);
+    problems.extend(find_missing_targets(remedies.status));
+    problems.extend(find_missing_tail_flags(remedies.status));
+    problems.extend(find_excess_lag(remedies));
+    problems
+}
+
+/// Returns a warning for each member that reports a failure of the tail.
+fn find_tail_failures(remedies: &Remedies<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (member, report) in backup_reports(remedies.status) {
+        if report.tail_trouble.is_empty() {
+            continue;
+        }
+
+        let text = format!("has a problem with the backup tail: {}", report.tail_trouble);
+        let list = remedies.command_at([member], Command::Backup(BackupAction::List));
         let advice = format!("check the backup target; {list} shows how far the backups reach");
-        Problem { member: member.name.clone(), ..problem(Warning, "backup-tail", text, advice) }
-    }));
-    all.extend(of_missing_targets(status));
-    let has_tail = |member: &MemberStatus| member.report.as_ref().is_some_and(|report| report.has_backup_tail);
-    if status.members.iter().any(has_tail) {
-        all.extend(reports(status).filter(|(member, _)| !has_tail(member)).map(|(member, _)| {
-            let text = "lacks --backup-tail-interval, so it can't take over the tail of the backups";
-            Problem { member: member.name.clone(), ..problem(Note, "backup-tail", text, "give every member the flag") }
-        }));
+        problems.push(on_member(&member.name, problem(Warning, ProblemCode::BackupTail, text, advice)));
     }
-    let limit_ms = reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min();
-    if let Some(age_ms) = status.unsaved_age_ms.filter(|age_ms| limit_ms.is_some_and(|limit_ms| *age_ms > limit_ms)) {
-        let text = format!("the backups are behind: none has the writes of the last {} s", age_ms / 1_000);
-        let now = remedies.at(reports(status).map(|(member, _)| member), Command::Backup(BackupAction::Now));
-        all.push(problem(Warning, "backup-behind", text, format!("check the backup target, then run {now}")));
-    }
-    all
+    problems
 }
 
-/// Names the members that need a target: they have a tail, or others have a target. Backups would end once only such
-/// members are left.
-fn of_missing_targets(status: &ClusterStatusResponse) -> Vec<Problem> {
-    let has_backups = reports(status).next().is_some();
-    let of_member = |member: &MemberStatus| {
-        let report = member.report.as_ref().filter(|report| report.backups.is_none())?;
-        let found = if report.has_backup_tail {
+/// Returns a problem for each member that has no target, although it has a tail or other members have a target.
+/// Backups would end once only such members are left.
+fn find_missing_targets(status: &ClusterStatusResponse) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for member in &status.members {
+        let Some(report) = &member.report else { continue };
+        if report.backups.is_some() {
+            continue;
+        }
+
+        if report.has_backup_tail {
+            let text = "has --backup-tail-interval, but no backup target";
             let advice =
-                "start the member with --backup-to, or activate a backup-target plugin, which a restore leaves off";
-            problem(Warning, "backup-tail", "has --backup-tail-interval, but no backup target", advice)
-        } else if has_backups {
+                "start the member with --backup-to, or activate a backup-target plugin (a restore turns that off)";
+            problems.push(on_member(&member.name, problem(Warning, ProblemCode::BackupTail, text, advice)));
+        } else if has_any_target(status) {
+            let text = "has no backup target, so it can't take over the backups";
             let advice = "start it with the other members' flags and credentials for backups";
-            problem(Note, "backup-partial", "has no backup target, so it can't take over the backups", advice)
-        } else {
-            return None;
-        };
-        Some(Problem { member: member.name.clone(), ..found })
-    };
-    status.members.iter().filter_map(of_member).collect()
+            problems.push(on_member(&member.name, problem(Note, ProblemCode::BackupPartial, text, advice)));
+        }
+    }
+    problems
 }
 
-/// Adds to the note `no-backups` that a target is loaded. `off` are the plugins that are off, as a restore leaves a
-/// target.
-pub(crate) fn name_idle_target(problems: &mut [Problem], off: &[PolicyStatus]) {
-    let target = off.iter().find(|policy| policy.kinds.iter().any(|kind| kind == PolicyKind::BackupTarget.as_str()));
-    if let Some((note, target)) = problems.iter_mut().find(|problem| problem.code == "no-backups").zip(target) {
-        note.text = format!("{}, since its backup target {} is off", note.text, target.name);
-        note.advice = "activate that plugin, unless this cluster is a test restore".to_owned();
+/// Returns a note for each member that has a target but no tail, if another member has a tail.
+fn find_missing_tail_flags(status: &ClusterStatusResponse) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if !status.members.iter().any(has_tail) {
+        return problems;
+    }
+
+    for (member, _) in backup_reports(status) {
+        if !has_tail(member) {
+            let text = "runs without --backup-tail-interval, so it can't take over the backup tail";
+            let advice = "start every member with --backup-tail-interval";
+            problems.push(on_member(&member.name, problem(Note, ProblemCode::BackupTail, text, advice)));
+        }
+    }
+    problems
+}
+
+fn has_tail(member: &MemberStatus) -> bool {
+    member.report.as_ref().is_some_and(|report| report.has_backup_tail)
+}
+
+/// Returns a warning if the lag is above the lowest limit that any member reports.
+fn find_excess_lag(remedies: &Remedies<'_>) -> Option<Problem> {
+    let status = remedies.status;
+    let age_ms = status.unsaved_age_ms?;
+    let limit_ms = backup_reports(status).filter_map(|(_, report)| report.unsaved_age_limit_ms).min()?;
+    if age_ms <= limit_ms {
+        return None;
+    }
+
+    let text = format!("the backups are behind: no backup has the writes of the last {} s", age_ms / 1_000);
+    let members_with_target = backup_reports(status).map(|(member, _)| member);
+    let backup_now = remedies.command_at(members_with_target, Command::Backup(BackupAction::Now));
+    Some(problem(Warning, ProblemCode::BackupBehind, text, format!("check the backup target, then run {backup_now}")))
+}
+
+/// Rewords the note `no-backups` if a backup-target plugin is loaded but off, as a restore leaves it.
+pub(crate) fn name_target_that_is_off(problems: &mut [Problem], policies_off: &[PolicyStatus]) {
+    let Some(target) = policies_off.iter().find(|policy| has_kind(policy, PolicyKind::BackupTarget)) else { return };
+
+    for note in problems {
+        if ProblemCode::of(note) == Some(ProblemCode::NoBackups) {
+            note.text += &format!(", since its backup target {} is off", target.name);
+            note.advice = "activate that plugin, unless this cluster is a test restore".to_owned();
+        }
     }
 }
 
-fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatus, &BackupReport)> {
-    status.members.iter().filter_map(|member| Some((member, member.report.as_ref()?.backups.as_ref()?)))
+fn has_any_target(status: &ClusterStatusResponse) -> bool {
+    backup_reports(status).next().is_some()
+}
+
+/// Returns the members that have a backup target, each with its report on the backups.
+fn backup_reports(status: &ClusterStatusResponse) -> impl Iterator<Item = (&MemberStatus, &BackupReport)> {
+    status.members.iter().filter_map(|member| Some((member, report_of(member)?)))
 }
 
 #[cfg(test)]
@@ -105,7 +173,7 @@ mod tests {
         let off =
             |name: &str, kind: &str| PolicyStatus { name: name.into(), kinds: vec![kind.into()], ..Default::default() };
         let mut problems = [Problem { code: "no-backups".into(), text: "none".into(), ..Problem::default() }];
-        name_idle_target(&mut problems, &[off("guard", "admission"), off("s3", "backup-target")]);
+        name_target_that_is_off(&mut problems, &[off("guard", "admission"), off("s3", "backup-target")]);
         assert_eq!(problems[0].text, "none, since its backup target s3 is off");
     }
 
@@ -161,7 +229,7 @@ mod tests {
             ..Default::default()
         };
         let named = |members: Vec<MemberStatus>| {
-            let problems = of_missing_targets(&ClusterStatusResponse { members, ..Default::default() });
+            let problems = find_missing_targets(&ClusterStatusResponse { members, ..Default::default() });
             Vec::from_iter(problems.into_iter().map(|problem| problem.member))
         };
         let unreachable = MemberStatus::default();

@@ -1,218 +1,332 @@
 //! The problems of backups. Their lag is in [`crate::backup_lag`].
+//!
+//! The *target* is the directory, bucket or plugin that stores the backups. The *recipients* are the public age keys
+//! for which backups are encrypted. An *earlier history* is that of a cluster that used the target before this one was
+//! bootstrapped.
 
 use kuorum_base::clock::date;
 use kuorum_base::command::{self, BackupAction, Command};
-use kuorum_policy::jobs::backup_plan::NO_PLAN;
+use kuorum_policy::jobs::backup_plan::is_schedule_failure;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, LaterWrites, MemberStatus, Problem};
 
 use crate::backup_lag::is_target_unlisted;
-use crate::backup_targets;
-use crate::codes::problem;
+use crate::backup_targets::{self, report_of};
+use crate::codes::{ProblemCode, problem};
 use crate::quorum::voters;
 use crate::remedies::Remedies;
 
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
 
-pub(crate) fn of_cluster(remedies: &Remedies<'_>) -> Vec<Problem> {
-    let mut all = Vec::from_iter(of_earlier_history(remedies).or_else(|| of_backup_age(remedies)));
-    all.extend(of_shared_target(remedies.status));
-    all.extend(of_different_targets(remedies.status));
-    all
+/// Returns the problems of backups that concern the whole cluster.
+pub(crate) fn find_for_cluster(remedies: &Remedies<'_>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    // The advice for a missing or old backup is to take one. That must wait until an earlier history is dealt with.
+    problems.extend(find_earlier_history(remedies).or_else(|| find_missing_or_old_backup(remedies)));
+    problems.extend(find_shared_target(remedies.status));
+    problems.extend(find_different_targets(remedies.status));
+    problems
 }
 
-pub(crate) fn of_member(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
-    let BackupReport { trouble, loss, gaps, held, .. } = report;
-    let mut all = Vec::new();
-    let backup = |action| remedies.at([member], Command::Backup(action));
-    if trouble.ends_with(NO_PLAN) {
-        let advice = format!(
-            "{} says why; until it is mended, the flags schedule the backups",
-            remedies.command(Command::PluginList)
-        );
-        all.push(problem(Warning, "backup-failed", format!("does not follow the backup schedule: {trouble}"), advice));
-    } else if !trouble.is_empty() {
-        let advice = format!("check the backup target, then run {}", backup(BackupAction::Now));
-        all.push(problem(Warning, "backup-failed", format!("takes no new backup: {trouble}"), advice));
+/// Returns the problems in one member's report on its backups, without the member's name.
+pub(crate) fn find_for_member(remedies: &Remedies<'_>, member: &MemberStatus, report: &BackupReport) -> Vec<Problem> {
+    let backups = MemberBackups { remedies, member, report };
+    let findings = [
+        backups.find_failure(),
+        backups.find_loss(),
+        backups.find_later_writes(),
+        backups.find_gap(),
+        backups.find_missing_recipient().or_else(|| backups.find_changed_recipients()),
+        backups.find_corruption(),
+        backups.find_failed_verification(),
+        backups.find_target_in_data_dir(),
+        backups.find_refused_deletion(),
+        backups.find_unmarked_target(),
+        backups.find_held_backups(),
+    ];
+    findings.into_iter().flatten().collect()
+}
+
+/// One member's report on its backups. Each `find_` method returns `None` if the member does not have that problem.
+struct MemberBackups<'a> {
+    remedies: &'a Remedies<'a>,
+    member: &'a MemberStatus,
+    report: &'a BackupReport,
+}
+
+impl MemberBackups<'_> {
+    /// Returns a `kuorum backup` command for this member, in backticks.
+    fn command(&self, action: BackupAction) -> String {
+        self.remedies.command_at([self.member], Command::Backup(action))
     }
-    if !loss.is_empty() {
-        let mut advice = format!(
-            "check that the target is mounted; {} shows what can still be restored",
-            backup(BackupAction::List)
-        );
-        if remedies.commits {
-            advice += &format!("; only if they are gone for good, run {}", backup(BackupAction::AcceptLoss));
+
+    /// Finds that the member can't take backups, or that the plugin for the backup schedule fails.
+    fn find_failure(&self) -> Option<Problem> {
+        let cause = &self.report.trouble;
+        if cause.is_empty() {
+            return None;
         }
-        all.push(problem(Warning, "backup-lost", format!("has lost backups: {loss}"), advice));
+
+        if is_schedule_failure(cause) {
+            let text = format!("does not follow the backup schedule: {cause}");
+            let list = self.remedies.command(Command::PluginList);
+            let advice = format!("{list} says why; until the plugin works again, the flags schedule the backups");
+            return Some(problem(Warning, ProblemCode::BackupFailed, text, advice));
+        }
+
+        let advice = format!("check the backup target, then run {}", self.command(BackupAction::Now));
+        Some(problem(Warning, ProblemCode::BackupFailed, format!("takes no new backup: {cause}"), advice))
     }
-    all.extend(report.later_writes.map(|later| of_later_writes(remedies, member, later)));
-    if *gaps > 0 {
+
+    /// Finds that backups have disappeared from the target.
+    fn find_loss(&self) -> Option<Problem> {
+        let loss = &self.report.loss;
+        if loss.is_empty() {
+            return None;
+        }
+
+        let list = self.command(BackupAction::List);
+        let mut advice = format!("check that the target is mounted; {list} shows what can still be restored");
+        if self.remedies.commits_writes {
+            let accept = self.command(BackupAction::AcceptLoss);
+            advice += &format!("; only if the backups are gone for good, run {accept}");
+        }
+        Some(problem(Warning, ProblemCode::BackupLost, format!("has lost backups: {loss}"), advice))
+    }
+
+    /// Finds that the backups have writes that the cluster does not have.
+    fn find_later_writes(&self) -> Option<Problem> {
+        let LaterWrites { revision, branch } = self.report.later_writes?;
+        let text = format!(
+            "is missing writes that the backups have, up to revision {revision}: the cluster was forced or rolled \
+             back, or a copy of the cluster wrote to the same target"
+        );
+        let advice = format!(
+            "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; \
+             once you need none of them, run {}",
+            self.command(BackupAction::AcceptLoss)
+        );
+        Some(problem(Warning, ProblemCode::BackupAhead, text, advice))
+    }
+
+    /// Finds that some revisions between the oldest and the newest backup can't be restored.
+    fn find_gap(&self) -> Option<Problem> {
+        if self.report.gaps == 0 {
+            return None;
+        }
+
         let text = "lists backups with a gap: some past revisions can't be restored";
-        all.push(problem(Note, "backup-gap", text, format!("{} shows which", backup(BackupAction::List))));
+        let advice = format!("{} shows which revisions", self.command(BackupAction::List));
+        Some(problem(Note, ProblemCode::BackupGap, text, advice))
     }
-    all.extend(of_recipients(remedies.status, report).or_else(|| {
-        let advice = format!("{} begins a chain that they open", backup(BackupAction::Full));
-        (!report.keys_trouble.is_empty()).then(|| problem(Note, "backup-recipients", &report.keys_trouble, advice))
-    }));
-    if let Some(newest) = report.corrupt.last() {
-        let text =
-            format!("has found corrupt backups in its target, {} in all, such as {newest}", report.corrupt.len());
-        let advice = "check the target's storage; a restore passes over them, and this note ends when they expire";
-        all.push(problem(Note, "backup-corrupt", text, advice));
+
+    /// Finds that the member does not encrypt its backups for a key that another member uses, or not at all although
+    /// other backups are encrypted.
+    fn find_missing_recipient(&self) -> Option<Problem> {
+        // An older build does not report its recipients.
+        let own_keys = self.report.recipients.as_ref()?;
+        let key_lists = self.remedies.status.members.iter().filter_map(|member| report_of(member)?.recipients.as_ref());
+        let missing_key = key_lists.flat_map(|keys| keys.split_terminator(',')).find(|key| !own_keys.contains(key));
+
+        let (severity, text) = match missing_key {
+            Some(_) if own_keys.is_empty() => {
+                (Warning, "does not encrypt its backups, but another member does".to_owned())
+            }
+            Some(key) => (Note, format!("writes backups that the holder of {key} can't read, unlike another member")),
+            None if self.report.lacks_recipients => {
+                (Warning, "does not encrypt its backups, but others in its target are encrypted".to_owned())
+            }
+            None => return None,
+        };
+        let advice = "give all members the same --backup-recipients; existing backups stay as they are";
+        Some(problem(severity, ProblemCode::BackupRecipients, text, advice))
     }
-    all.extend(of_failed_check(report));
-    if report.is_in_data_dir {
+
+    /// Finds that the present recipients can't decrypt the backups that a restore would need.
+    fn find_changed_recipients(&self) -> Option<Problem> {
+        let text = &self.report.keys_trouble;
+        if text.is_empty() {
+            return None;
+        }
+
+        let full = self.command(BackupAction::Full);
+        let advice = format!("run {full}, which takes a full backup that the present keys can decrypt");
+        Some(problem(Note, ProblemCode::BackupRecipients, text, advice))
+    }
+
+    /// Finds corrupt backups in the target.
+    fn find_corruption(&self) -> Option<Problem> {
+        let newest = self.report.corrupt.last()?;
+        let count = self.report.corrupt.len();
+        let text = format!("has found corrupt backups in its target, {count} in all, such as {newest}");
+        let advice = "check the target's storage; a restore skips those backups, and this note ends when they expire";
+        Some(problem(Note, ProblemCode::BackupCorrupt, text, advice))
+    }
+
+    /// Finds that the newest backups could not be verified, which does not prove them corrupt.
+    fn find_failed_verification(&self) -> Option<Problem> {
+        let cause = &self.report.download_failure;
+        if cause.is_empty() {
+            return None;
+        }
+
+        if self.report.is_unreadable {
+            let text =
+                format!("has been unable to read the newest backups for an hour, so a restore may fail: {cause}");
+            let advice = "check the target, and the member's permission to read it";
+            return Some(problem(Warning, ProblemCode::BackupUnverified, text, advice));
+        }
+
+        let text = format!("could not verify the newest backups, which may well be intact: {cause}");
+        let advice = "backups go on, and the member tries again; `kuorum backup verify` checks them from any machine";
+        Some(problem(Note, ProblemCode::BackupUnverified, text, advice))
+    }
+
+    /// Finds that the target is a directory inside the member's data directory.
+    fn find_target_in_data_dir(&self) -> Option<Problem> {
+        if !self.report.is_in_data_dir {
+            return None;
+        }
+
         let text = "keeps its backups inside its data directory, so both would be lost together";
         let advice = "set --backup-to to a bucket, or to a directory on another disk";
-        all.push(problem(Note, "backup-in-data-dir", text, advice));
+        Some(problem(Note, ProblemCode::BackupInDataDir, text, advice))
     }
-    if !report.delete_refusal.is_empty() {
-        let text = format!("can't delete expired backups: {}", report.delete_refusal);
-        let advice = "allow the member to delete in the target, unless they are locked; it tries again within an hour";
-        all.push(problem(Note, "backup-undeleted", text, advice));
-    }
-    if !report.unmarked_target.is_empty() {
-        let text = format!(
-            "can't mark a former backup target, so a restore from there would give an old state: {}",
-            report.unmarked_target
-        );
-        let [retry, give_up] = [BackupAction::Now, BackupAction::AcceptLoss].map(backup);
-        let advice = format!("make it reachable, and run {retry}; if nobody will restore from it, run {give_up}");
-        all.push(problem(Note, "backup-unmarked", text, advice));
-    }
-    if *held > 0 {
-        let text = format!("holds {held} backups that an earlier schedule has kept, and the present one would delete");
-        all.push(problem(
-            Note,
-            "backup-held",
-            text,
-            remedies.with_quorum(format!("to delete them, run {}", backup(BackupAction::AcceptRetention))),
-        ));
-    }
-    all
-}
 
-fn of_recipients(status: &ClusterStatusResponse, report: &BackupReport) -> Option<Problem> {
-    let own = report.recipients.as_ref()?;
-    let all = status.members.iter().filter_map(|member| member.report.as_ref()?.backups.as_ref()?.recipients.as_ref());
-    let (severity, text) = match all.flat_map(|keys| keys.split_terminator(',')).find(|key| !own.contains(key)) {
-        Some(_) if own.is_empty() => (Warning, "does not encrypt its backups, but another member does".to_owned()),
-        Some(key) => (Note, format!("writes backups that the holder of {key} can't read, unlike another member")),
-        None if report.lacks_recipients => {
-            (Warning, "does not encrypt its backups, but others in its target are encrypted".to_owned())
+    /// Finds that the target refuses to delete expired backups.
+    fn find_refused_deletion(&self) -> Option<Problem> {
+        let cause = &self.report.delete_refusal;
+        if cause.is_empty() {
+            return None;
         }
-        None => return None,
-    };
-    let advice = "give all members the same --backup-recipients; backups that are taken already stay as they are";
-    Some(problem(severity, "backup-recipients", text, advice))
-}
 
-fn of_failed_check(report: &BackupReport) -> Option<Problem> {
-    let cause = &report.download_failure;
-    if cause.is_empty() {
-        return None;
+        let advice = "unless the backups are locked on purpose, allow the member to delete in the target; the member \
+            tries again within an hour";
+        Some(problem(Note, ProblemCode::BackupUndeleted, format!("can't delete expired backups: {cause}"), advice))
     }
-    if report.is_unreadable {
-        let text = format!("has been unable to read the newest backups for an hour, so a restore may fail: {cause}");
-        let advice = "check the target, and the member's permission to read it";
-        return Some(problem(Warning, "backup-unverified", text, advice));
+
+    /// Finds that a former target could not be marked as replaced.
+    fn find_unmarked_target(&self) -> Option<Problem> {
+        let cause = &self.report.unmarked_target;
+        if cause.is_empty() {
+            return None;
+        }
+
+        let text = format!(
+            "can't mark a former backup target as replaced, so a restore from there would give an old state: {cause}"
+        );
+        let retry = self.command(BackupAction::Now);
+        let give_up = self.command(BackupAction::AcceptLoss);
+        let advice =
+            format!("make that target reachable, and run {retry}; if nobody will restore from it, run {give_up}");
+        Some(problem(Note, ProblemCode::BackupUnmarked, text, advice))
     }
-    let text = format!("could not verify the newest backups, which may well be intact: {cause}");
-    let advice = "backups go on, and the member tries again; `kuorum backup verify` checks them from any machine";
-    Some(problem(Note, "backup-unverified", text, advice))
+
+    /// Finds backups that stay only until the operator accepts a shorter retention.
+    fn find_held_backups(&self) -> Option<Problem> {
+        let count = self.report.held;
+        if count == 0 {
+            return None;
+        }
+
+        let text = format!("holds {count} backups that an earlier schedule kept, and the present one would delete");
+        let advice = format!("to delete them, run {}", self.command(BackupAction::AcceptRetention));
+        Some(problem(Note, ProblemCode::BackupHeld, text, self.remedies.if_writes_commit(advice)))
+    }
 }
 
-fn of_later_writes(remedies: &Remedies<'_>, member: &MemberStatus, later: LaterWrites) -> Problem {
-    let LaterWrites { revision, branch } = later;
-    let text = format!(
-        "lacks writes that the backups have, up to revision {revision}: it was forced or rolled back, or a copy of it \
-         has run"
-    );
-    let advice = format!(
-        "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; once \
-         nothing of them is needed, run {}",
-        remedies.at([member], Command::Backup(BackupAction::AcceptLoss))
-    );
-    problem(Warning, "backup-ahead", text, advice)
-}
+/// Returns a problem if the target has backups of an earlier history. Members that share a target all see the same
+/// one, so only the first member's is reported.
+fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
+    let mut members = remedies.status.members.iter();
+    let member = members.find(|member| report_of(member).is_some_and(|report| report.earlier_history.is_some()))?;
+    let earlier = report_of(member)?.earlier_history.as_ref()?;
 
-/// Members that share a target all see the same earlier history, so it is reported once.
-fn of_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
-    let (member, report, earlier) = remedies.status.members.iter().find_map(|member| {
-        let report = member.report.as_ref()?;
-        Some((member, report, report.backups.as_ref()?.earlier_history.as_ref()?))
-    })?;
     let text = format!(
-        "the cluster was founded anew and is at revision {}, but its backups of an earlier history reach revision {}, \
-         from {}",
-        report.revision,
+        "the cluster was bootstrapped again and is at revision {}, but its backups of an earlier history reach \
+         revision {}, from {}",
+        member.report.as_ref()?.revision,
         earlier.revision,
         date::text(earlier.taken_ms)
     );
+
     let target = earlier.target.clone().unwrap_or_default();
     let history = earlier.history;
-    let restore = match target.plugin.as_str() {
-        "" => format!(
-            "start them with {} --restore-cluster={history:x}",
-            command::flag("restore-from", &target.directory)
-        ),
-        plugin => format!(
-            "start them with --restore-cluster={history:x}, with the component of the plugin {plugin} in \
-             --restore-from, and with its policy file in --restore-settings"
-        ),
+    let flags = if target.plugin.is_empty() {
+        format!("{} --restore-cluster={history:x}", command::flag("restore-from", &target.directory))
+    } else {
+        format!(
+            "--restore-cluster={history:x}, with the component of the plugin {} in --restore-from, and with its policy \
+             file in --restore-settings",
+            target.plugin
+        )
     };
+    let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptHistory));
     let advice = format!(
-        "stop the clients; if the members' disks are only not mounted, stop the members, mount the disks, and start \
+        "stop the clients; if the members' disks are just not mounted, stop the members, mount the disks, and start \
          the members; to restore the backups, stop all members, move their data directories away, add \
-         --notify-clients to their flags, and {restore}; only if the new cluster is intended, run {}",
-        remedies.at([member], Command::Backup(BackupAction::AcceptHistory))
+         --notify-clients to their flags, and start them with {flags}; only if the new cluster is intended, run \
+         {accept}"
     );
-    Some(problem(Critical, "earlier-history", text, advice))
+    Some(problem(Critical, ProblemCode::EarlierHistory, text, advice))
 }
 
-/// Like an earlier history, it is reported once.
-fn of_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
-    let name = status.members.iter().find_map(|member| member.report.as_ref()?.backups.as_ref()?.shared_as)?;
-    let text = "another cluster has written to the backup target at the same time, so a restore will not choose one";
+/// Returns one note if any member has seen another cluster write to its target.
+fn find_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
+    let own_id = status.members.iter().find_map(|member| report_of(member)?.shared_as)?;
+    let text = "another cluster has written to the backup target at the same time, so a restore must name the cluster";
     let advice = format!(
-        "to restore this cluster, add --restore-cluster={name:x}; give the other one, such as a rehearsal, a \
-         --backup-to of its own; if it is the other site, check with `kuorum status` there that only one serves"
+        "to restore this cluster, add --restore-cluster={own_id:x}; give the other cluster, such as a rehearsal, a \
+         --backup-to of its own; if that is your other site, check with `kuorum status` there that only one site serves"
     );
-    Some(problem(Note, "backup-shared", text, advice))
+    Some(problem(Note, ProblemCode::BackupShared, text, advice))
 }
 
-fn of_different_targets(status: &ClusterStatusResponse) -> Option<Problem> {
-    let targets = backup_targets::distinct(&status.members);
+/// Returns a note if the voters do not all use the same target.
+fn find_different_targets(status: &ClusterStatusResponse) -> Option<Problem> {
+    let targets = backup_targets::distinct_targets(&status.members);
     if targets.len() < 2 {
         return None;
     }
-    let uses = targets.iter().map(|target| format!("{} on {}", target.name, target.members.join(" and ")));
-    let text = format!("the members back up to different targets: {}", Vec::from_iter(uses).join(", "));
-    let advice = "give all members the same --backup-to, a bucket or a shared directory; a restore reads one target, \
-                  and that gets no backups while its members are down";
-    Some(problem(Note, "backup-targets-differ", text, advice))
+
+    let uses: Vec<_> =
+        targets.iter().map(|target| format!("{} on {}", target.name, target.members.join(" and "))).collect();
+    let text = format!("the members back up to different targets: {}", uses.join(", "));
+    let advice = "give all members the same --backup-to, a bucket or a shared directory; a restore reads only one \
+        target, and a target gets no backups while its members are down";
+    Some(problem(Note, ProblemCode::BackupTargetsDiffer, text, advice))
 }
 
-fn of_backup_age(remedies: &Remedies<'_>) -> Option<Problem> {
+/// Returns a problem if backups are off, if there is no backup yet, or if the last one is too old.
+fn find_missing_or_old_backup(remedies: &Remedies<'_>) -> Option<Problem> {
     let status = remedies.status;
-    let reports = || status.members.iter().filter_map(|member| member.report.as_ref());
-    if reports().all(|report| report.backups.is_none()) {
+    if status.members.iter().all(|member| report_of(member).is_none()) {
+        // A member without a report may still take backups.
+        if status.members.iter().any(|member| member.report.is_none()) {
+            return None;
+        }
         let advice = "start the members with --backup-to and a URL such as s3://BUCKET/PREFIX, or a directory";
-        let is_known = reports().count() == status.members.len();
-        return is_known.then(|| problem(Note, "no-backups", "the cluster takes no backups", advice));
+        return Some(problem(Note, ProblemCode::NoBackups, "the cluster takes no backups", advice));
     }
-    let takers = voters(status).filter(|member| member.report.as_ref().is_some_and(|report| report.backups.is_some()));
-    let now = remedies.at(takers, Command::Backup(BackupAction::Now));
+
+    let voters_with_target = voters(status).filter(|voter| report_of(voter).is_some());
+    let backup_now = remedies.command_at(voters_with_target, Command::Backup(BackupAction::Now));
     let Some(last) = &status.last_backup else {
         if is_target_unlisted(status) {
             let text = "no member has listed the backup target yet, so its backups are unknown";
-            return Some(problem(Note, "no-backup-yet", text, "wait a few seconds; if this lasts, check the target"));
+            let advice = "wait a few seconds; if this lasts, check the target";
+            return Some(problem(Note, ProblemCode::NoBackupYet, text, advice));
         }
-        return Some(problem(Note, "no-backup-yet", "there is no backup yet", format!("run {now}")));
+        return Some(problem(Note, ProblemCode::NoBackupYet, "there is no backup yet", format!("run {backup_now}")));
     };
-    let has_changed = reports().any(|report| report.revision > last.revision);
-    (has_changed && status.now_ms.saturating_sub(last.taken_ms) > BACKUP_AGE_MS_MAX).then(|| {
-        let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
-        problem(Warning, "backup-old", text, format!("run {now}, and check the schedule"))
-    })
+
+    let mut reports = status.members.iter().filter_map(|member| member.report.as_ref());
+    let have_keys_changed = reports.any(|report| report.revision > last.revision);
+    let age_ms = status.now_ms.saturating_sub(last.taken_ms);
+    if !have_keys_changed || age_ms <= BACKUP_AGE_MS_MAX {
+        return None;
+    }
+
+    let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
+    Some(problem(Warning, ProblemCode::BackupOld, text, format!("run {backup_now}, and check the schedule")))
 }

@@ -1,75 +1,147 @@
 //! The problems of a member's certificates and CAs.
 //!
-//! The warning begins at a share of the lifetime. So a certificate for a day is no problem until its renewal is
+//! The warning begins at a share of the lifetime. So a certificate for a day is not a problem until its renewal is
 //! overdue.
+
+use std::fmt;
 
 use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};
 use kuorum_proto::kuorum::v1::{CertificateStatus, Problem};
 
-use crate::codes::problem;
+use crate::codes::{ProblemCode, problem};
 
 const DAY_S: i64 = 86_400;
 const NOTICE_S_MAX: i64 = 30 * DAY_S;
 /// The warning takes the last of this many parts of the lifetime. cert-manager renews when a third is left.
 const LIFETIME_PARTS: i64 = 5;
+/// The text of every problem of a certificate begins with this word.
+const OWNER: &str = "its ";
 
-/// One problem for each certificate that ends, however many roles it has.
+/// The field `role` of a reported certificate, such as "peer port's CA".
+///
+/// The report has no typed field for these parts, and older members send the same text. So this type both writes and
+/// parses it.
+pub struct CertificateRole<'a> {
+    /// "client port" or "peer port".
+    pub port: &'a str,
+    /// The use that the port makes of the certificate, such as "certificate" or "CA".
+    pub usage: &'a str,
+}
+
+impl<'a> CertificateRole<'a> {
+    /// Parses what [`fmt::Display`] writes. Returns `None` for a text of another form.
+    fn parse(text: &'a str) -> Option<Self> {
+        let (port, usage) = text.split_once("'s ")?;
+        Some(Self { port, usage })
+    }
+
+    fn is_ca(&self) -> bool {
+        self.usage == "CA"
+    }
+}
+
+impl fmt::Display for CertificateRole<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}'s {}", self.port, self.usage)
+    }
+}
+
+/// Rewords a problem of a certificate for several members that all use this certificate: "their CA expired". Returns
+/// `None` for any other kind of problem.
+pub fn shared_certificate_text(problem: &Problem) -> Option<String> {
+    if !matches!(ProblemCode::of(problem)?, ProblemCode::CertificateExpired | ProblemCode::CertificateExpiring) {
+        return None;
+    }
+    let rest = problem.text.strip_prefix(OWNER)?;
+    Some(format!("their {rest}"))
+}
+
+/// Returns a problem for each certificate that is not valid now or expires soon. A certificate with several roles gets
+/// only one.
 pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Problem> {
-    let mut all = Vec::new();
-    for (at, certificate) in certificates.iter().enumerate() {
-        let is_same = |other: &&CertificateStatus| identity(other) == identity(certificate);
-        if !certificates[..at].iter().any(|earlier| is_same(&earlier)) {
-            let roles = Vec::from_iter(certificates.iter().filter(is_same).map(|other| other.role.as_str()));
-            all.extend(of_certificate(certificate, &joined(&roles), now_ms));
+    let mut problems = Vec::new();
+    for (position, certificate) in certificates.iter().enumerate() {
+        let was_checked = certificates[..position].iter().any(|earlier| is_same_certificate(earlier, certificate));
+        if !was_checked {
+            let roles = roles_text(certificate, certificates);
+            problems.extend(check_validity(certificate, &roles, now_ms));
         }
     }
-    all
+    problems
 }
 
-fn identity(certificate: &CertificateStatus) -> (&str, &str, i64) {
-    (&certificate.file, &certificate.subject, certificate.not_after_s)
+fn is_same_certificate(one: &CertificateStatus, other: &CertificateStatus) -> bool {
+    one.file == other.file && one.subject == other.subject && one.not_after_s == other.not_after_s
 }
 
-/// Joins roles such as "client port's CA" and "peer port's CA". A port's first role stands for its others.
-fn joined(roles: &[&str]) -> String {
-    let mut parts = Vec::from_iter(roles.iter().filter_map(|role| role.split_once("'s ")));
-    parts.dedup_by_key(|(port, _)| *port);
-    match parts[..] {
-        [(one, kind), (other, _)] => format!("{one}'s and {other}'s {kind}"),
-        _ => roles[0].to_owned(),
+/// Names the role of a certificate. If both ports use it, names both: "client port's and peer port's CA".
+fn roles_text(certificate: &CertificateStatus, all: &[CertificateStatus]) -> String {
+    let uses = all.iter().filter(|other| is_same_certificate(other, certificate));
+    let mut roles: Vec<_> = uses.filter_map(|other| CertificateRole::parse(&other.role)).collect();
+    // A port's first role stands for its others.
+    roles.dedup_by_key(|role| role.port);
+
+    match &roles[..] {
+        [first, second] => format!("{}'s and {}'s {}", first.port, second.port, first.usage),
+        _ => certificate.role.clone(),
     }
 }
 
-fn of_certificate(certificate: &CertificateStatus, role: &str, now_ms: u64) -> Option<Problem> {
-    let CertificateStatus { file, subject, not_after_s, .. } = certificate;
+/// Returns a problem if the certificate is not valid yet, has expired, or expires soon. `roles` names it in the text.
+fn check_validity(certificate: &CertificateStatus, roles: &str, now_ms: u64) -> Option<Problem> {
     let now_s = (now_ms / 1_000).cast_signed();
-    let text = |time_s: i64| date::text(u64::try_from(time_s).unwrap_or(0).saturating_mul(1_000));
+    let title = format!("{OWNER}{roles} ({})", certificate.subject);
+
     // A CA file may hold the next CA ahead of its time.
-    if let Some(start_s) = certificate.not_before_s.filter(|start_s| *start_s > now_s && !role.ends_with("CA")) {
-        let text = format!("its {role} ({subject}) is not valid before {}: new connections fail", text(start_s));
+    let is_ca = CertificateRole::parse(&certificate.role).is_some_and(|role| role.is_ca());
+    if let Some(start_s) = certificate.not_before_s
+        && start_s > now_s
+        && !is_ca
+    {
+        let text = format!("{title} is not valid before {}: new connections fail", date_text(start_s));
         let advice = "check the clocks of the members and of the CA, or put the previous certificate back until then";
-        return Some(problem(Critical, "certificate-expired", text, advice));
+        return Some(problem(Critical, ProblemCode::CertificateExpired, text, advice));
     }
-    let left_s = not_after_s.saturating_sub(now_s);
-    let end = text(*not_after_s);
-    let (severity, code, when) = match left_s / DAY_S {
-        _ if left_s < 0 => (Critical, "certificate-expired", format!("expired at {end}: new connections fail")),
-        _ if left_s >= notice_s(certificate) => return None,
-        0 => (Warning, "certificate-ending", format!("expires within a day, at {end}")),
-        days => (Warning, "certificate-ending", format!("expires within {} days, at {end}", days + 1)),
+
+    let end = date_text(certificate.not_after_s);
+    let left_s = certificate.not_after_s.saturating_sub(now_s);
+    if left_s < 0 {
+        let text = format!("{title} expired at {end}: new connections fail");
+        return Some(problem(Critical, ProblemCode::CertificateExpired, text, renewal_advice(certificate)));
+    }
+    if left_s >= notice_s(certificate) {
+        return None;
+    }
+
+    let text = match left_s / DAY_S {
+        0 => format!("{title} expires within a day, at {end}"),
+        whole_days => format!("{title} expires within {} days, at {end}", whole_days + 1),
     };
-    let advice = match file.as_str() {
-        "" => "delete the generated certificate below fixtures/ in its data directory, and restart it".to_owned(),
-        file => format!("replace {file}; the member reloads it without a restart"),
-    };
-    Some(problem(severity, code, format!("its {role} ({subject}) {when}"), advice))
+    Some(problem(Warning, ProblemCode::CertificateExpiring, text, renewal_advice(certificate)))
 }
 
-/// How long before its end a certificate is a problem. An older build does not report the lifetime.
+/// Says how to renew a certificate. One without a file was generated by the member.
+fn renewal_advice(certificate: &CertificateStatus) -> String {
+    match certificate.file.as_str() {
+        "" => "delete the generated certificate below fixtures/ in the member's data directory, and restart the member"
+            .to_owned(),
+        file => format!("replace {file}; the member reloads it without a restart"),
+    }
+}
+
+/// Returns how many seconds before its expiry the warning for a certificate begins.
 fn notice_s(certificate: &CertificateStatus) -> i64 {
-    let lifetime_s = certificate.not_before_s.map(|start_s| certificate.not_after_s.saturating_sub(start_s));
-    lifetime_s.map_or(NOTICE_S_MAX, |lifetime_s| NOTICE_S_MAX.min(lifetime_s / LIFETIME_PARTS))
+    // An older build does not report when a certificate became valid.
+    let Some(start_s) = certificate.not_before_s else { return NOTICE_S_MAX };
+
+    let lifetime_s = certificate.not_after_s.saturating_sub(start_s);
+    NOTICE_S_MAX.min(lifetime_s / LIFETIME_PARTS)
+}
+
+/// Formats a Unix time in seconds. A time before 1970 is shown as 1970.
+fn date_text(time_s: i64) -> String {
+    date::text(u64::try_from(time_s).unwrap_or(0).saturating_mul(1_000))
 }
 
 #[cfg(test)]

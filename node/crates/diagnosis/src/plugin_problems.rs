@@ -1,11 +1,15 @@
 //! The problems of the active plugins on one member.
+//!
+//! A [`PolicyStatus`] is the revision of a plugin that the cluster has enforced or put in shadow. A [`PluginStanding`]
+//! is the status of that revision on one member. *Notices* are the messages that a plugin has the leader post to a
+//! webhook.
 
 use std::collections::BTreeSet;
 
 use kuorum_base::clock::date;
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_base::metrics::FailingPlugin;
-use kuorum_plugin_host::{DELIVERY, public_failure};
+use kuorum_plugin_host::{DELIVERY, PolicyKind, public_failure};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{
     ClusterStatusResponse, CompactionOverride, MemberReport, MemberStatus, PluginCallFailure, PluginHealth, PluginMode,
@@ -13,219 +17,277 @@ use kuorum_proto::kuorum::v1::{
 };
 use kuorum_state::policy::plan::{FALLBACK_AFTER_HOURS, FALLBACK_QUOTA_PERCENT, falls_back};
 
-use crate::codes::problem;
-use crate::remedies::Remedies;
+use crate::codes::{ProblemCode, problem};
+use crate::remedies::{Remedies, enforced_policies, has_kind};
 
-/// How long a guard's failure is shown while it answers other requests.
-const GUARD_NOTE_MS: u64 = 600_000;
+/// How long the failure of an admission plugin is shown while the plugin answers other requests.
+const ADMISSION_NOTE_MS: u64 = 600_000;
 
-struct Subject<'a> {
+/// One active revision of a plugin, on one member.
+struct MemberPlugin<'a> {
     remedies: &'a Remedies<'a>,
     report: &'a MemberReport,
     policy: &'a PolicyStatus,
-    standing: &'a PluginStanding,
+    plugin_status: &'a PluginStanding,
 }
 
+/// Returns the problems of all active plugins in one member's report, without the member's name.
 pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
-    let subjects = remedies
-        .status
-        .policies
-        .iter()
-        .filter_map(|policy| Some(Subject { remedies, report, policy, standing: standing_of(report, policy)? }));
-    subjects
-        .flat_map(|subject| {
-            [subject.failing().or_else(|| subject.failed_request()), subject.unposted(), subject.script_warning()]
-        })
-        .flatten()
-        .collect()
+    let mut problems = Vec::new();
+    for policy in &remedies.status.policies {
+        let Some(plugin_status) = plugin_status_of(report, policy) else { continue };
+        let plugin = MemberPlugin { remedies, report, policy, plugin_status };
+
+        problems.extend(plugin.find_ongoing_failure().or_else(|| plugin.find_recent_admission_failure()));
+        problems.extend(plugin.find_failed_delivery());
+        problems.extend(plugin.find_script_warning());
+    }
+    problems
 }
 
-/// The ongoing failures of enforced plugins, for `/metrics`, which anybody may read.
+/// Returns the ongoing failures of enforced plugins on all members. They are for `/metrics`, which anybody may read, so
+/// each has only the public part of its error.
 pub fn failing_plugins(status: &ClusterStatusResponse) -> BTreeSet<FailingPlugin> {
-    let mut all = BTreeSet::new();
-    for policy in status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
-        let standings = status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, policy));
-        for standing in standings {
-            for PluginCallFailure { kind, text, .. } in
-                standing.call_failures.iter().filter(|failure| failure.is_ongoing)
-            {
-                let error = public_failure(&policy.name, text);
-                all.insert(FailingPlugin { plugin: policy.name.clone(), kind: kind.clone(), error });
+    let mut failing = BTreeSet::new();
+    for policy in enforced_policies(status) {
+        for plugin_status in plugin_statuses(status, policy) {
+            for failure in plugin_status.call_failures.iter().filter(|failure| failure.is_ongoing) {
+                let error = public_failure(&policy.name, &failure.text);
+                failing.insert(FailingPlugin { plugin: policy.name.clone(), kind: failure.kind.clone(), error });
             }
         }
     }
-    all
+    failing
 }
 
-fn standing_of<'a>(report: &'a MemberReport, policy: &PolicyStatus) -> Option<&'a PluginStanding> {
-    report.standings.iter().find(|standing| standing.name == policy.name && standing.revision == policy.revision)
+/// Returns the status of a plugin's revision on each member that reports it.
+fn plugin_statuses<'a>(
+    status: &'a ClusterStatusResponse,
+    policy: &'a PolicyStatus,
+) -> impl Iterator<Item = &'a PluginStanding> {
+    status.members.iter().filter_map(|member| plugin_status_of(member.report.as_ref()?, policy))
 }
 
-impl Subject<'_> {
+/// Returns the status of a plugin's revision in one member's report, or `None` if the report does not have it.
+fn plugin_status_of<'a>(report: &'a MemberReport, policy: &PolicyStatus) -> Option<&'a PluginStanding> {
+    report.standings.iter().find(|plugin| plugin.name == policy.name && plugin.revision == policy.revision)
+}
+
+impl MemberPlugin<'_> {
     fn title(&self) -> String {
         format!("revision {} of the plugin {}", self.policy.revision, self.policy.name)
     }
 
+    /// Returns a `kuorum plugin` command for this plugin, in backticks.
     fn command(&self, action: PluginAction) -> String {
         self.remedies.command(Command::Plugin { action, name: &self.policy.name })
     }
 
-    fn failing(&self) -> Option<Problem> {
-        let Self { remedies, report, policy, standing } = self;
-        let failure = standing.call_failures.iter().find(|failure| failure.is_ongoing && failure.kind != DELIVERY);
-        let state = match standing.health() {
+    /// Returns a problem if the plugin is not ready, is quarantined, or keeps failing. The problem is critical if
+    /// writes are refused because of it, and only a note if the plugin is not enforced.
+    fn find_ongoing_failure(&self) -> Option<Problem> {
+        let failures = &self.plugin_status.call_failures;
+        let failure = failures.iter().find(|failure| failure.is_ongoing && failure.kind != DELIVERY);
+        let condition = match self.plugin_status.health() {
             PluginHealth::Ok => &format!("has been failing since {}", date::text(failure?.since_ms)),
             PluginHealth::Preparing => "is still being prepared",
             PluginHealth::Failed => "could not be prepared",
             PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
         };
-        let (severity, effect) = match policy.mode() {
-            PluginMode::Enforce if report.refusing_plugins.contains(&policy.name) => {
-                (Critical, ", so the writes that it checks fail".to_owned())
-            }
-            PluginMode::Enforce => (Warning, failure.map(|failure| self.effect(failure)).unwrap_or_default()),
-            PluginMode::Shadow | PluginMode::Off => (Note, String::new()),
-        };
-        let [inspect, rollback, off] =
-            [PluginAction::Inspect, PluginAction::Rollback, PluginAction::Off].map(|action| self.command(action));
-        let ends_history = policy.kinds.iter().any(|kind| kind == "compaction") && !report.auto_compaction.is_empty();
-        let advice = match (standing.health(), policy.mode()) {
-            (PluginHealth::Preparing, _) => format!("wait; {inspect} shows the members that are ready"),
-            (_, PluginMode::Enforce) if remedies.commits && policy.has_previous => {
-                format!("see why with {inspect}, and go back with {rollback}")
-            }
-            (_, PluginMode::Enforce) if remedies.commits && !ends_history => {
-                format!("see why with {inspect}, and load a fix; or give up what it enforces with {off}")
-            }
-            _ => format!("see why with {inspect}, and load a fix"),
-        };
-        let reason = failure.map(|failure| format!(": {}", failure.text)).unwrap_or_default();
-        Some(problem(severity, "plugin", format!("{} {state}{effect}{reason}", self.title()), advice))
-    }
+        let mut text = format!("{} {condition}", self.title());
 
-    fn effect(&self, failure: &PluginCallFailure) -> String {
-        let failing_ms = self.remedies.status.now_ms.saturating_sub(failure.since_ms);
-        match (failure.kind.as_str(), self.report.auto_compaction.as_str()) {
-            ("compaction", "") => ", so nothing is compacted".to_owned(),
-            ("compaction", kept) if falls_back(failing_ms, self.report.db_bytes, self.report.quota_bytes) => {
-                format!(", so the flags have taken over, and keep only {kept} of history")
+        let severity = match self.policy.mode() {
+            PluginMode::Enforce if self.report.refusing_plugins.contains(&self.policy.name) => {
+                text += ", so the writes that it checks fail";
+                Critical
             }
-            ("compaction", kept) => format!(
-                ", so the flags compact to {kept} of history from {FALLBACK_QUOTA_PERCENT}% of the quota on, or after \
-                 {FALLBACK_AFTER_HOURS} hours"
-            ),
-            ("quota", _) => ", so its last alarm and limits stay".to_owned(),
-            ("backup-schedule", _) => ", so no backup is deleted".to_owned(),
-            _ => String::new(),
+            PluginMode::Enforce => {
+                if let Some(effect) = failure.and_then(|failure| self.effect_of(failure)) {
+                    text += &format!(", so {effect}");
+                }
+                Warning
+            }
+            PluginMode::Shadow | PluginMode::Off => Note,
+        };
+
+        if let Some(failure) = failure {
+            text += &format!(": {}", failure.text);
         }
+        Some(problem(severity, ProblemCode::Plugin, text, self.repair_advice()))
     }
 
-    fn failed_request(&self) -> Option<Problem> {
-        let is_recent =
-            |failure: &&PluginCallFailure| self.remedies.status.now_ms.abs_diff(failure.last_ms) < GUARD_NOTE_MS;
-        let failure =
-            self.standing.call_failures.iter().filter(is_recent).find(|failure| failure.kind == "admission")?;
-        let text =
-            format!("{} could not check a request at {}: {}", self.title(), date::text(failure.last_ms), failure.text);
-        Some(problem(
-            Note,
-            "plugin",
-            text,
-            format!("{} shows its last failures and its limits", self.command(PluginAction::Inspect)),
+    /// Says what to do about a plugin that does not work.
+    fn repair_advice(&self) -> String {
+        let inspect = self.command(PluginAction::Inspect);
+        if self.plugin_status.health() == PluginHealth::Preparing {
+            return format!("wait; {inspect} shows the members that are ready");
+        }
+
+        // Rolling a plugin back and turning it off are both writes.
+        let can_withdraw = self.policy.mode() == PluginMode::Enforce && self.remedies.commits_writes;
+        if can_withdraw && self.policy.has_previous {
+            return format!("see why with {inspect}, and go back with {}", self.command(PluginAction::Rollback));
+        }
+
+        // Without the compaction plugin, auto compaction could drop the history that the plugin has kept.
+        let off_risks_history =
+            has_kind(self.policy, PolicyKind::Compaction) && !self.report.auto_compaction.is_empty();
+        let mut advice = format!("see why with {inspect}, and load a fix");
+        if can_withdraw && !off_risks_history {
+            advice += &format!("; or stop enforcing the plugin with {}", self.command(PluginAction::Off));
+        }
+        advice
+    }
+
+    /// Says what the member does while an enforced plugin fails. Returns `None` for a kind without such a fallback.
+    fn effect_of(&self, failure: &PluginCallFailure) -> Option<String> {
+        if failure.kind == PolicyKind::Quota.as_str() {
+            return Some("its last alarm and limits stay".to_owned());
+        }
+        if failure.kind == PolicyKind::BackupSchedule.as_str() {
+            return Some("no backup is deleted".to_owned());
+        }
+        if failure.kind != PolicyKind::Compaction.as_str() {
+            return None;
+        }
+
+        let retention = &self.report.auto_compaction;
+        if retention.is_empty() {
+            return Some("nothing is compacted".to_owned());
+        }
+
+        let failing_ms = self.remedies.status.now_ms.saturating_sub(failure.since_ms);
+        if falls_back(failing_ms, self.report.db_bytes, self.report.quota_bytes) {
+            return Some(format!("auto compaction has taken over, and keeps only {retention} of history"));
+        }
+        Some(format!(
+            "auto compaction will compact to {retention} of history once {FALLBACK_QUOTA_PERCENT}% of the quota is \
+             used, or after {FALLBACK_AFTER_HOURS} hours"
         ))
     }
 
-    fn unposted(&self) -> Option<Problem> {
-        let failure =
-            self.standing.call_failures.iter().find(|failure| failure.is_ongoing && failure.kind == DELIVERY)?;
-        let text = format!("can't post the notices of {}: {}", self.title(), failure.text);
-        let advice = format!(
-            "check that receiver and its credentials; {} shows the notices",
-            self.command(PluginAction::Inspect)
-        );
-        Some(problem(Warning, "plugin", text, advice))
+    /// Returns a note if an admission plugin has recently failed to check a request.
+    fn find_recent_admission_failure(&self) -> Option<Problem> {
+        let now_ms = self.remedies.status.now_ms;
+        let failure = self.plugin_status.call_failures.iter().find(|failure| {
+            let is_recent = now_ms.abs_diff(failure.last_ms) < ADMISSION_NOTE_MS;
+            is_recent && failure.kind == PolicyKind::Admission.as_str()
+        })?;
+
+        let at = date::text(failure.last_ms);
+        let text = format!("{} could not check a request at {at}: {}", self.title(), failure.text);
+        let advice = format!("{} shows its last failures and its limits", self.command(PluginAction::Inspect));
+        Some(problem(Note, ProblemCode::Plugin, text, advice))
     }
 
-    /// Most members find the same slips, so only the first reports them.
-    fn script_warning(&self) -> Option<Problem> {
-        let mut standings =
-            self.remedies.status.members.iter().filter_map(|member| standing_of(member.report.as_ref()?, self.policy));
-        let first = standings
-            .find(|standing| !standing.warnings.is_empty())
-            .filter(|first| std::ptr::eq(*first, self.standing))?;
-        let text = format!("{} has a likely mistake: {}", self.title(), first.warnings[0]);
-        Some(problem(Note, "plugin", text, format!("{} shows all; load a fix", self.command(PluginAction::Inspect))))
+    /// Returns a warning if the plugin's notices keep failing to reach their webhook.
+    fn find_failed_delivery(&self) -> Option<Problem> {
+        let failures = &self.plugin_status.call_failures;
+        let failure = failures.iter().find(|failure| failure.is_ongoing && failure.kind == DELIVERY)?;
+
+        let text = format!("can't post the notices of {}: {}", self.title(), failure.text);
+        let inspect = self.command(PluginAction::Inspect);
+        let advice = format!("check that webhook and its credentials; {inspect} shows the notices");
+        Some(problem(Warning, ProblemCode::Plugin, text, advice))
+    }
+
+    /// Returns a note with the first warning about the plugin's script. Most members find the same warnings, so only
+    /// the first member that has any reports them.
+    fn find_script_warning(&self) -> Option<Problem> {
+        let warning = self.plugin_status.warnings.first()?;
+        let first = plugin_statuses(self.remedies.status, self.policy).find(|other| !other.warnings.is_empty())?;
+        if !std::ptr::eq(first, self.plugin_status) {
+            return None;
+        }
+
+        let text = format!("{} has a likely mistake: {warning}", self.title());
+        let advice = format!("{} shows all warnings; load a fix", self.command(PluginAction::Inspect));
+        Some(problem(Note, ProblemCode::Plugin, text, advice))
     }
 }
 
-/// Only the leader's flags compact, so only it is held back.
-pub(crate) fn of_held_history(member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
-    let MemberReport { history_held_for: name, auto_compaction: kept, .. } = report;
-    if name.is_empty() || kept.is_empty() || report.leader != member.id {
+/// Returns a note if auto compaction is held back, so as to keep the history of a plugin that is no longer enforced.
+/// Only the leader compacts, so other members get no note.
+pub(crate) fn find_held_history(member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
+    let name = &report.history_held_for;
+    let retention = &report.auto_compaction;
+    if name.is_empty() || retention.is_empty() || report.leader != member.id {
         return None;
     }
+
     let text = format!(
         "holds the history that the plugin {name} has kept: --auto-compaction-retention applies only while \
          {FALLBACK_QUOTA_PERCENT}% of the quota is in use"
     );
     let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
-    Some(problem(
-        Note,
-        "history-held",
-        text,
-        format!("activate a compaction plugin, or run `{accept}` to keep only {kept}"),
-    ))
+    let advice = format!("activate a compaction plugin, or run `{accept}` to keep only {retention}");
+    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
 }
 
-/// The problems of what only the leader does: it compacts, and posts notices.
-pub(crate) fn of_leader(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
+/// Returns the problems of the work that only the leader does for plugins: it posts notices, and it compacts.
+pub(crate) fn find_for_leader(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for policy in remedies.status.policies.iter().filter(|policy| policy.mode() == PluginMode::Enforce) {
-        let name = &policy.name;
-        let command = |action| remedies.command(Command::Plugin { action, name });
-        if policy.are_notices_paused {
-            let text = format!(
-                "enforces the plugin {name}, but its notices are paused since the restore, so its webhook gets none"
-            );
-            let resume = command(PluginAction::Activate(Some(policy.revision)));
-            problems.push(problem(Note, "notices-paused", text, format!("unless this is a rehearsal, run {resume}")));
-        }
-        // The oldest hold ends first.
-        let is_decider = report.replaced_policies.last().is_some_and(|last| last.successor == *name);
-        if is_decider && let Some(ReplacedPolicy { plugin, until_ms, .. }) = report.replaced_policies.first() {
-            let replaced = match plugin.as_str() {
-                "" => "--auto-compaction-retention".to_owned(),
-                plugin if plugin == name => "its replaced revision".to_owned(),
-                plugin => format!("the plugin {plugin}"),
-            };
-            let until = date::text(*until_ms);
-            let text =
-                format!("holds history until {until}: the plugin {name} compacts nothing that {replaced} would keep");
-            let accept = command(PluginAction::EndHold(Some(policy.revision)));
-            let advice = format!(
-                "to keep that history, put that policy back in force before then; to end the hold now, run {accept}"
-            );
-            problems.push(problem(Note, "history-held", text, advice));
-        }
+    for policy in enforced_policies(remedies.status) {
+        problems.extend(find_paused_notices(remedies, policy));
+        problems.extend(find_replacement_hold(remedies, report, policy));
     }
     problems
 }
 
-/// A compaction that went beyond the compaction plugin.
-pub(crate) fn of_override(report: &MemberReport) -> Option<Problem> {
-    let CompactionOverride { plugin, revision, at_ms, client } = report.compaction_override.as_ref()?;
-    let (cause, advice) = match client.as_str() {
-        "" => (
-            format!("by --auto-compaction-retention, since {FALLBACK_QUOTA_PERCENT}% of the quota was in use"),
-            "raise the quota, or let the plugin keep less history",
-        ),
-        client => (
-            format!("for the client {client}"),
-            "no policy can refuse a client's compaction; if it is kube-apiserver, give it --etcd-compaction-interval=0",
-        ),
+/// Returns a note if a restore has paused the notices of an enforced plugin.
+fn find_paused_notices(remedies: &Remedies<'_>, policy: &PolicyStatus) -> Option<Problem> {
+    if !policy.are_notices_paused {
+        return None;
+    }
+
+    let name = &policy.name;
+    let text =
+        format!("enforces the plugin {name}, but its notices are paused since the restore, so its webhook gets none");
+    let resume = remedies.command(Command::Plugin { action: PluginAction::Activate(Some(policy.revision)), name });
+    Some(problem(Note, ProblemCode::NoticesPaused, text, format!("unless this is a rehearsal, run {resume}")))
+}
+
+/// Returns a note if this plugin has replaced another compaction policy, and still keeps what that one would keep.
+fn find_replacement_hold(remedies: &Remedies<'_>, report: &MemberReport, policy: &PolicyStatus) -> Option<Problem> {
+    let name = &policy.name;
+    let latest_replacement = report.replaced_policies.last()?;
+    if latest_replacement.successor != *name {
+        return None;
+    }
+
+    // The oldest hold ends first.
+    let ReplacedPolicy { plugin, until_ms, .. } = report.replaced_policies.first()?;
+    let replaced = match plugin.as_str() {
+        "" => "--auto-compaction-retention".to_owned(),
+        plugin if plugin == name => "its replaced revision".to_owned(),
+        plugin => format!("the plugin {plugin}"),
     };
+    let until = date::text(*until_ms);
+    let text = format!("holds history until {until}: the plugin {name} compacts nothing that {replaced} would keep");
+
+    let end_hold = remedies.command(Command::Plugin { action: PluginAction::EndHold(Some(policy.revision)), name });
+    let advice =
+        format!("to keep that history, put that policy back in force before then; to end the hold now, run {end_hold}");
+    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
+}
+
+/// Returns a note if auto compaction or a client has dropped history that the compaction plugin would have kept.
+pub(crate) fn find_compaction_override(report: &MemberReport) -> Option<Problem> {
+    let CompactionOverride { plugin, revision, at_ms, client } = report.compaction_override.as_ref()?;
+
+    let cause;
+    let advice;
+    if client.is_empty() {
+        cause = format!("by --auto-compaction-retention, since {FALLBACK_QUOTA_PERCENT}% of the quota was in use");
+        advice = "raise the quota, or let the plugin keep less history";
+    } else {
+        cause = format!("for the client {client}");
+        advice = "no policy can refuse a client's compaction; if the client is kube-apiserver, give it \
+            --etcd-compaction-interval=0";
+    }
+
     let at = date::text(*at_ms);
     let text =
         format!("compacted to revision {revision} at {at} {cause}; the plugin {plugin} would have kept that history");
-    Some(problem(Note, "history-compacted", text, advice.to_owned()))
+    Some(problem(Note, ProblemCode::HistoryCompacted, text, advice))
 }

@@ -8,71 +8,75 @@ use kuorum_lifecycle::advice::{self, Advice, Comparison, Survivor, label};
 use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_member::pod::{Pod, are_siblings};
 
+use crate::remedies::NOT_IN_BACKUPS;
+
 const GUIDE: &str = "\"Run with Helm\"";
 pub(crate) const TWO_HISTORIES: &str = "stop the clients, decide which side is right, and follow \"Two histories\" in \
     \"The Helm chart\", which keeps the data of both";
 
-/// The survivor's state and pod, if it runs in one.
-pub(crate) fn of_survivor<'a>(survivor: &Survivor, states: &'a [MemberState]) -> Option<(&'a MemberState, &'a Pod)> {
+/// Returns the state and the pod of the survivor of a lost quorum, or `None` if it does not run in a pod.
+pub(crate) fn survivor_pod<'a>(survivor: &Survivor, states: &'a [MemberState]) -> Option<(&'a MemberState, &'a Pod)> {
     let state = states.iter().find(|state| state.name == survivor.name)?;
     Some((state, state.pod.as_ref()?))
 }
 
-/// The advice for a lost quorum. `None` where that for machines holds.
+/// Words the advice for a lost quorum. Returns `None` if the members do not run in pods, or if the advice for machines
+/// holds for pods too.
 pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<String> {
     match advice {
-        Advice::Force(survivor) => {
-            of_survivor(survivor, states)?;
-            Some(format!(
-                "if a pod has got the wrong volume, give it its own, which loses nothing; otherwise {}",
-                continue_with(survivor)
-            ))
-        }
-        Advice::BringBack { absent, otherwise } => {
-            let (_, pod) = of_survivor(otherwise, states)?;
-            let first = absent.iter().find(|name| are_siblings(name, &otherwise.name))?;
+        Advice::Force(survivor) if survivor_pod(survivor, states).is_some() => Some(format!(
+            "if a pod has got the wrong volume, give it its own, which loses nothing; otherwise {}",
+            survivor_advice(survivor)
+        )),
+        Advice::BringBack { absent, otherwise: survivor } => {
+            let (_, pod) = survivor_pod(survivor, states)?;
+            let absent_pod = absent.iter().find(|name| are_siblings(name, &survivor.name))?;
+            let describe = Command::DescribePod(pod.named(absent_pod));
             Some(format!(
                 "first get {} back, which loses nothing: they may have later writes than {}, or serve behind a \
-                 partition; `{}` says why that pod is down, and after a scale-down, set replicas back; only if their \
-                 volumes are lost for good, {}",
+                 partition; `{describe}` says why that pod is down; after a scale-down, set replicas back; only if \
+                 their volumes are lost for good, {}",
                 absent.join(", "),
-                otherwise.name,
-                Command::DescribePod(pod.named(first)),
-                continue_with(otherwise)
+                survivor.name,
+                survivor_advice(survivor)
             ))
         }
         Advice::Restore if states.iter().any(|state| state.pod.is_some()) => Some(format!(
-            "no member that answers has data; in a new cluster, mend what the pods wait for; otherwise get back all \
-             pods, with the replicas that the cluster last had, since their volumes are newer than any backup; those \
-             that a scale-down has left are not; only if all volumes are lost, follow \"Restore the chart's \
-             backups\" in {GUIDE}"
+            "no member that answers has data; in a new cluster, fix what the pods wait for; otherwise start all pods, \
+             with the replicas that the cluster last had, since their volumes are newer than any backup (a volume that \
+             a scale-down left behind is not); only if all volumes are lost, follow \"Restore the chart's backups\" in \
+             {GUIDE}"
         )),
-        Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
-            None
-        }
+        Advice::Force(_)
+        | Advice::HasQuorum(_)
+        | Advice::Wait(_)
+        | Advice::ChooseHistory(_)
+        | Advice::Salvage(_)
+        | Advice::Restore => None,
     }
 }
 
-fn continue_with(Survivor { name, revision, backups, .. }: &Survivor) -> String {
+/// Advises to go on with the survivor alone, and says whether the backups have the writes that this loses.
+fn survivor_advice(Survivor { name, revision, backups, .. }: &Survivor) -> String {
     let remark = match backups {
         Comparison::Ahead(end) => format!(
-            " (the backups have some of those, up to revision {}; afterwards, the warning backup-ahead says how to put \
-             them back)",
+            " (the backups have some of those writes, up to revision {}; afterwards, the warning backup-ahead says how \
+             to put them back)",
             end.revision
         ),
-        Comparison::NotAhead => " (the backups have none of those)".to_owned(),
+        Comparison::NotAhead => NOT_IN_BACKUPS.to_owned(),
         Comparison::Unknown | Comparison::EmptyTarget => {
-            " (the backups may have some; afterwards, the warning backup-ahead says so)".to_owned()
+            " (the backups may have some of those writes; afterwards, the warning backup-ahead says so)".to_owned()
         }
         Comparison::NoBackups => String::new(),
     };
     format!(
-        "continue with {name}, the best survivor (revision {revision}), which loses the writes that it \
-         lacks{remark}: take these steps of \"Recover from a lost quorum\" in {GUIDE}"
+        "continue with {name}, the best survivor (revision {revision}), which loses any writes that {name} does not \
+         have{remark}: take these steps of \"Recover from a lost quorum\" in {GUIDE}"
     )
 }
 
-/// The steps that let the survivor with this state go on alone.
+/// Returns the steps that force the survivor, and let the other pods join it. `own` and `pod` are the survivor's.
 pub(crate) fn quorum_steps(own: &MemberState, pod: &Pod, states: &[MemberState]) -> Vec<String> {
     let name = &own.name;
     let mut steps = vec![format!(
@@ -84,14 +88,26 @@ pub(crate) fn quorum_steps(own: &MemberState, pod: &Pod, states: &[MemberState])
         return steps;
     }
 
-    let has_data = |state: &&MemberState| !matches!(state.phase, Phase::NoData | Phase::Corrupt);
-    for other in states.iter().filter(has_data).filter(|state| state.name != *name) {
-        let Some(pod) = &other.pod else { continue };
-        steps.push(rejoin(pod.named(&other.name)));
+    // A pod without usable data joins by itself. One with data needs a rebuild.
+    for other in states {
+        let has_data = !matches!(other.phase, Phase::NoData | Phase::Corrupt);
+        if has_data
+            && other.name != *name
+            && let Some(other_pod) = &other.pod
+        {
+            steps.push(rejoin_step(other_pod.named(&other.name)));
+        }
     }
 
-    let members = own.data.iter().flat_map(|data| &data.members);
-    let absent = Vec::from_iter(members.filter(|member| !states.iter().any(|state| state.is_of(member))).map(label));
+    let mut absent = Vec::new();
+    if let Some(data) = &own.data {
+        for member in &data.members {
+            let has_answered = states.iter().any(|state| state.is_of(member));
+            if !has_answered {
+                absent.push(label(member));
+            }
+        }
+    }
     if !absent.is_empty() {
         steps.push(format!(
             "get the pods of {} to start; for one whose volume is gone, see \"Replace a lost volume\" in {GUIDE}",
@@ -106,20 +122,24 @@ pub(crate) fn quorum_steps(own: &MemberState, pod: &Pod, states: &[MemberState])
     steps
 }
 
-/// The advice for a pod that a forced start has dropped, or that runs beside another side. `None` for any other member.
-pub(crate) fn for_conflict(state: &MemberState) -> Option<String> {
+/// Says what to do about a pod that a forced start has dropped, or whose history conflicts with that of a peer. Returns
+/// `None` for any other member.
+pub(crate) fn conflict_advice(state: &MemberState) -> Option<String> {
     let pod = state.pod.as_ref()?.named(&state.name);
     if state.wait_report.as_ref()?.is_dropped {
         return Some(format!(
             "{}; but if this side is the right one, see \"Two histories\" in \"The Helm chart\"",
-            rejoin(pod)
+            rejoin_step(pod)
         ));
     }
-    state.is_in_conflict().then(|| TWO_HISTORIES.to_owned())
+    if state.is_in_conflict() {
+        return Some(TWO_HISTORIES.to_owned());
+    }
+    None
 }
 
-/// The step for a pod whose member a forced start has dropped.
-fn rejoin(pod: PodName<'_>) -> String {
+/// Words the step for a pod whose member a forced start has dropped.
+fn rejoin_step(pod: PodName<'_>) -> String {
     format!(
         "run `{}`; {} sets its data aside, and joins the forced member",
         pod.exec(Command::MemberRebuild { flags: &[] }),
@@ -127,9 +147,11 @@ fn rejoin(pod: PodName<'_>) -> String {
     )
 }
 
-/// The advice for a member that does not answer. `None` unless a sibling of it says that it runs in a pod.
-pub(crate) fn for_unreachable(name: &str, states: impl Iterator<Item = MemberState>) -> Option<String> {
-    let pod = states.filter(|state| are_siblings(&state.name, name)).find_map(|state| state.pod)?;
+/// Says what to do about a member that does not answer. Returns `None` unless it runs in a pod, which the state of
+/// another member of its StatefulSet shows.
+pub(crate) fn unreachable_advice(name: &str, states: &[MemberState]) -> Option<String> {
+    let mut siblings = states.iter().filter(|state| are_siblings(&state.name, name));
+    let pod = siblings.find_map(|state| state.pod.as_ref())?;
     Some(format!(
         "after a scale-down, wait: the leader removes it within two minutes; otherwise see `{}` and `{}`; if its \
          volume is gone, see \"Replace a lost volume\" in {GUIDE}",
@@ -138,12 +160,13 @@ pub(crate) fn for_unreachable(name: &str, states: impl Iterator<Item = MemberSta
     ))
 }
 
-/// The advice for data that a pod has set aside at this path. The snapshot goes to /tmp, which ends with the pod.
-pub(crate) fn for_copy(pod: PodName<'_>, path: &str) -> String {
+/// Says how to inspect the data that a pod has set aside at this path.
+pub(crate) fn set_aside_advice(pod: PodName<'_>, path: &str) -> String {
+    // A file in /tmp disappears with the pod.
     let file = "/tmp/set-aside.db";
     format!(
-        "`{}` turns it into a snapshot, and `{}` lists the keys that differ; see \"Data that was set aside\" in \"The \
-         Helm chart\"",
+        "`{}` turns the copy into a snapshot, and `{}` lists the keys that differ; see \"Data that was set aside\" in \
+         \"The Helm chart\"",
         pod.exec(Command::Salvage { file, data_dir: path, wal_dir: None }),
         pod.exec(Command::KeysDiff { from: file })
     )

@@ -1,21 +1,35 @@
-//! Whether the reports show a quorum.
+//! Decides whether the members' reports show a quorum.
 
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus};
 
-/// Whether writes commit, by the problems of an assessed status.
+use crate::codes::ProblemCode;
+
+/// Returns true if an assessed status has none of the problems that keep writes from committing.
 pub fn commits_writes(status: &ClusterStatusResponse) -> bool {
-    !status.problems.iter().any(|problem| ["no-quorum", "no-leader", "stalled"].contains(&problem.code.as_str()))
+    let mut codes = status.problems.iter().filter_map(ProblemCode::of);
+    !codes.any(|code| matches!(code, ProblemCode::NoQuorum | ProblemCode::NoLeader | ProblemCode::Stalled))
 }
 
 pub(crate) fn voters(status: &ClusterStatusResponse) -> impl Iterator<Item = &MemberStatus> {
     status.members.iter().filter(|member| !member.is_learner)
 }
 
-pub(crate) fn serves_reads(status: &ClusterStatusResponse) -> bool {
-    status.members.iter().flat_map(|member| &member.report).any(|report| report.serves_reads)
+/// Returns true if the member served a linearizable read while it made its report.
+pub(crate) fn member_serves_reads(member: &MemberStatus) -> bool {
+    member.report.as_ref().is_some_and(|report| report.serves_reads)
 }
 
-/// A linearizable read proves a quorum, even if the serving member itself does not reach one.
+pub(crate) fn any_member_serves_reads(status: &ClusterStatusResponse) -> bool {
+    status.members.iter().any(member_serves_reads)
+}
+
+/// Returns true if a majority of the voters works together.
 pub(crate) fn has_quorum(status: &ClusterStatusResponse) -> bool {
-    serves_reads(status) || voters(status).filter(|member| member.is_reachable).count() > voters(status).count() / 2
+    // A linearizable read proves a quorum, even if the serving member itself does not reach one.
+    if any_member_serves_reads(status) {
+        return true;
+    }
+
+    let reachable_count = voters(status).filter(|voter| voter.is_reachable).count();
+    reachable_count > voters(status).count() / 2
 }

@@ -5,17 +5,20 @@ use std::fmt;
 
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, Problem, Severity};
 
+use crate::alarm_problems::NO_SPACE;
+use crate::codes::ProblemCode;
 use crate::quorum::has_quorum;
 
 /// A problem whose beginning is an event, and that has not ended.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct OpenProblem {
+    /// The name of a [`ProblemCode`]. It may come from the stored events of a later build.
     pub code: String,
     /// A problem of the cluster has the name of the member that reports it.
     pub member: String,
 }
 
-/// The text of an event of the kind `problem`.
+/// The text of an event of the kind `problem`, such as `lag began on m1`. It is the same in every release.
 #[derive(Clone, Copy)]
 pub struct ProblemChange<'a> {
     pub code: &'a str,
@@ -24,6 +27,7 @@ pub struct ProblemChange<'a> {
 }
 
 impl<'a> ProblemChange<'a> {
+    /// Parses what [`fmt::Display`] writes. Returns `None` for a text of another form.
     pub fn parse(text: &'a str) -> Option<Self> {
         let (code, rest) = text.split_once(' ')?;
         let (change, member) = rest.split_once(" on ")?;
@@ -33,45 +37,69 @@ impl<'a> ProblemChange<'a> {
 
 impl fmt::Display for ProblemChange<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} on {}", self.code, if self.has_begun { "began" } else { "ended" }, self.member)
+        let change = if self.has_begun { "began" } else { "ended" };
+        write!(f, "{} {change} on {}", self.code, self.member)
     }
 }
 
-/// The problems for the serving member's metrics. A member reports its own problems and those of the cluster. It also
-/// reports those of a silent member, unless it may itself be the one that is cut off.
+/// Returns the problems for the serving member's metrics: its own, those of the cluster, and those of silent members.
 pub fn reported_problems(status: &ClusterStatusResponse) -> Vec<&Problem> {
-    let own = own_name(status);
-    let is_reported =
-        |member: &str| member.is_empty() || member == own || (is_silent(status, member) && has_quorum(status));
-    status.problems.iter().filter(|problem| is_reported(&problem.member)).collect()
+    let own_name = serving_name(status);
+    // Without a quorum, the serving member may itself be the one that is cut off.
+    let speaks_for_silent = has_quorum(status);
+
+    let mut reported = Vec::new();
+    for problem in &status.problems {
+        let is_of_cluster = problem.member.is_empty();
+        let is_own = problem.member == own_name;
+        if is_of_cluster || is_own || (speaks_for_silent && is_silent(status, &problem.member)) {
+            reported.push(problem);
+        }
+    }
+    reported
 }
 
-/// The problems that are open after this status, given those that were open before it.
+/// Returns the problems that are open after this status, given those that were open before it.
 pub fn open_problems(status: &ClusterStatusResponse, before: &BTreeSet<OpenProblem>) -> BTreeSet<OpenProblem> {
-    let found = reported_problems(status).into_iter().filter(|problem| has_events(problem)).map(|problem| {
-        let member = if problem.member.is_empty() { own_name(status) } else { &problem.member };
-        OpenProblem { code: problem.code.clone(), member: member.to_owned() }
-    });
-    let masked = before.iter().filter(|problem| is_masked(status, problem)).cloned();
-    found.chain(masked).collect()
+    let mut open = BTreeSet::new();
+    for problem in reported_problems(status) {
+        if has_events(problem) {
+            let member = if problem.member.is_empty() { serving_name(status) } else { &problem.member };
+            open.insert(OpenProblem { code: problem.code.clone(), member: member.to_owned() });
+        }
+    }
+
+    for problem in before {
+        if is_masked(status, problem) {
+            open.insert(problem.clone());
+        }
+    }
+    open
 }
 
-/// Notes have no events, and alarms have events of their own.
+/// Returns true if the beginning and the end of a problem are events. Notes have none, and alarms have their own.
 fn has_events(problem: &Problem) -> bool {
-    problem.severity() >= Severity::Warning && !problem.code.starts_with("alarm")
+    let is_alarm = ProblemCode::of(problem).is_some_and(ProblemCode::is_alarm);
+    problem.severity() >= Severity::Warning && !is_alarm
 }
 
-/// Whether a worse problem keeps this one from being reported. Then it has not ended.
+/// Returns true if a worse problem keeps this one from being reported. Such a problem has not ended.
 fn is_masked(status: &ClusterStatusResponse, OpenProblem { code, member }: &OpenProblem) -> bool {
-    let by_quorum_loss = member != own_name(status) && is_silent(status, member) && !has_quorum(status);
-    let by_alarm = code == "quota" && status.alarms.iter().any(|alarm| alarm.alarm == "NOSPACE");
-    by_quorum_loss || by_alarm
+    let is_of_silent_peer = member != serving_name(status) && is_silent(status, member);
+    if is_of_silent_peer && !has_quorum(status) {
+        return true;
+    }
+
+    let has_space_alarm = status.alarms.iter().any(|alarm| alarm.alarm == NO_SPACE);
+    has_space_alarm && ProblemCode::parse(code) == Some(ProblemCode::Quota)
 }
 
-fn own_name(status: &ClusterStatusResponse) -> &str {
+/// Returns the name of the serving member, or "" if it is not in the member list.
+fn serving_name(status: &ClusterStatusResponse) -> &str {
     status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name)
 }
 
+/// Returns true if the member with this name has sent no report.
 fn is_silent(status: &ClusterStatusResponse, name: &str) -> bool {
     status.members.iter().any(|member| member.name == name && member.report.is_none())
 }

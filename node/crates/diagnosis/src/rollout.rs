@@ -22,6 +22,7 @@ pub struct WantedPod {
     pub client_url: String,
 }
 
+/// A pod's answer to the request for its state.
 pub enum PodAnswer {
     Serves(MemberState),
     Waits(MemberState),
@@ -40,13 +41,14 @@ pub enum RolloutState {
 }
 
 impl Rollout {
-    /// `answers` has one answer for each of the pods, in their order.
+    /// Says whether the release is complete. `answers` has one answer for each of the pods, in their order.
     pub fn assess(&self, answers: &[PodAnswer]) -> RolloutState {
         assert_eq!(answers.len(), self.pods.len(), "each pod is asked once");
+
         let mut missing = Vec::new();
         let mut states = Vec::new();
         for (pod, answer) in self.pods.iter().zip(answers) {
-            missing.extend(self.missing_of(&pod.name, answer));
+            missing.extend(self.wait_reason(&pod.name, answer));
             if let PodAnswer::Serves(state) = answer {
                 states.push(state);
             }
@@ -62,36 +64,43 @@ impl Rollout {
         if !missing.is_empty() {
             return RolloutState::Pending(missing);
         }
+
         if self.restores && !states.iter().any(|state| state.has_restored) {
             return RolloutState::RestoreIgnored;
         }
         RolloutState::Complete
     }
 
-    /// `None` if this pod is as the release wants it.
-    fn missing_of(&self, name: &str, answer: &PodAnswer) -> Option<String> {
+    /// Says why the release still waits for the pod with this name. Returns `None` if the pod is ready.
+    fn wait_reason(&self, name: &str, answer: &PodAnswer) -> Option<String> {
         let pod = PodName { namespace: Some(&self.namespace), name };
         let state = match answer {
             PodAnswer::Serves(state) | PodAnswer::Waits(state) if state.name == name => state,
             PodAnswer::TlsFailed(reason) => return Some(reason.clone()),
             // A stale DNS record may lead to another pod.
             PodAnswer::Serves(_) | PodAnswer::Waits(_) | PodAnswer::Silent => {
-                let (describe, logs) = (Command::DescribePod(pod), Command::PodLogs(pod));
+                let describe = Command::DescribePod(pod);
+                let logs = Command::PodLogs(pod);
                 return Some(format!("{name} does not answer; if this lasts, see `{describe}` and `{logs}`"));
             }
         };
-        if state.pod.as_ref().and_then(|pod| pod.checksum.as_ref()) != Some(&self.checksum) {
-            return Some(format!("{name} still has its earlier settings"));
+
+        let checksum = state.pod.as_ref().and_then(|pod| pod.checksum.as_ref());
+        if checksum != Some(&self.checksum) {
+            return Some(format!("{name} still runs with its earlier settings; Kubernetes has not restarted it yet"));
         }
 
         let status = pod.exec(Command::Status);
         if let Some(wait_report) = &state.wait_report {
             return Some(format!("{name} waits: {}; see `{status}`", wait_report.reason));
         }
+
         let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
-        let Some(data) = state.data.as_ref().filter(|data| is_in_raft && data.last_index > 0) else {
-            return Some(format!("{name} is starting"));
+        let data = match &state.data {
+            Some(data) if is_in_raft && data.last_index > 0 => data,
+            Some(_) | None => return Some(format!("{name} is starting")),
         };
+
         // A standby is upgraded also while the voters are lost.
         if state.standby.is_some() {
             return None;
@@ -99,11 +108,16 @@ impl Rollout {
         if state.phase == Phase::NoLeader {
             return Some(format!("{name} has no leader; if this lasts, see `{status}`"));
         }
+
         let is_voter = data.members.iter().any(|member| member.id == data.member && !member.is_learner);
-        (!is_voter).then(|| format!("{name} is a learner that catches up"))
+        if !is_voter {
+            return Some(format!("{name} is a learner, and is still catching up with the leader"));
+        }
+        None
     }
 
-    /// The voters whose pods a scale-down has ended. A learner has no vote, and so does no harm.
+    /// Returns the sorted names of the voters that are still members, although a scale-down has deleted their pods.
+    /// A learner has no vote, and so does no harm.
     fn surplus_voters<'a>(&self, states: &[&'a MemberState]) -> Vec<&'a str> {
         let mut surplus = Vec::new();
         for state in states {
@@ -114,6 +128,7 @@ impl Rollout {
                 }
             }
         }
+
         surplus.sort_unstable();
         surplus.dedup();
         surplus

@@ -1,96 +1,152 @@
 //! Events as sentences, for `kuorum status` and the console.
 //!
-//! A sentence is derived from the event's text. That text is the same in every release, so that the lists of older
-//! members merge with ours, and their events get sentences too.
+//! An event has only a kind and a text, on the wire and in a member's file of events. The text is the same in every
+//! release, so that the lists of older members merge with ours. A sentence is derived from the text, so the events of
+//! older members get sentences too. [`ProblemChange`] and [`PluginChangeText`] each write and parse one form of text.
+
+use std::fmt;
 
 use kuorum_proto::kuorum::v1::ClusterEvent;
 
+use crate::codes::ProblemCode as Code;
 use crate::reporting::ProblemChange;
 
-/// A problem's code, and what is said of the member when it begins and when it ends. For a problem of the cluster, that
-/// member is the one that saw it.
-#[rustfmt::skip]
-const PROBLEMS: &[(&str, &str, &str)] = &[
-    ("split-brain", "sees members with different histories", "no longer sees different histories"),
-    ("no-quorum", "reaches no quorum", "reaches a quorum again"),
-    ("no-leader", "sees that the cluster has no leader", "no longer waits for an election"),
-    ("stalled", "sees that the cluster is stalled", "no longer reports the cluster as stalled"),
-    ("diverged", "sees that the members' data differ", "no longer sees that the members' data differ"),
-    ("data-corrupt", "has corrupt data", "no longer reports corrupt data"),
-    ("set-aside", "has set aside data that the cluster may lack", "no longer warns of data that it has set aside"),
-    ("earlier-history", "has found backups of an earlier history", "no longer warns of an earlier history"),
-    ("disk-full", "refuses writes, since its disk is nearly full", "no longer reports a full disk"),
-    ("certificate-expired", "has a certificate that is not valid now", "no longer reports an invalid certificate"),
-    ("plugin", "has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
-    ("member-unreachable", "is unreachable, or does not reach a peer", "is no longer reported as unreachable"),
-    ("peer-blocked", "can't be dialled by a peer", "is no longer reported as one that can't be dialled"),
-    ("member-waiting", "runs, but waits and does not serve", "no longer waits"),
-    ("two-voters", "sees that the cluster has only two voters", "no longer warns of two voters"),
-    ("even-voters", "sees an even number of voters", "no longer warns of an even number of voters"),
-    ("standby-lag", "is a standby that lags", "is no longer reported as a standby that lags"),
-    ("standby-votes", "is a voter despite --standby", "is no longer reported as a voter with --standby"),
-    ("runs-etcd", "still runs etcd", "no longer runs etcd"),
-    ("no-fsync", "runs with --unsafe-no-fsync", "no longer reports --unsafe-no-fsync"),
-    ("disk-hung", "has a disk that hangs", "no longer reports a disk that hangs"),
-    ("member-stalled", "runs, but does not serve in time", "is no longer reported as stalled"),
-    ("slow-disk", "has a slow disk", "no longer warns of a slow disk"),
-    ("lag", "is far behind the leader", "is no longer reported as behind"),
-    ("quota", "has nearly reached its quota", "is no longer near its quota"),
-    ("quota-warning", "has a warning from the quota plugin", "no longer has a warning from the quota plugin"),
-    ("watch-lag", "has watchers that lag", "no longer reports watchers that lag"),
-    ("certificate-ending", "has a certificate that expires soon", "no longer reports a certificate that expires soon"),
-    ("backup-failed", "fails to take its backups", "no longer reports failed backups"),
-    ("backup-lost", "has lost backups", "no longer reports lost backups"),
-    ("backup-ahead", "lacks writes that the backups have", "no longer reports writes that only the backups have"),
-    ("backup-behind", "sees that the backups are behind", "no longer warns that the backups are behind"),
-    ("backup-tail", "has trouble with the tail of the backups", "no longer reports trouble with the backup tail"),
-    ("backup-old", "sees that the last backup is over two days old", "no longer warns of an old backup"),
-    ("backup-recipients", "does not encrypt its backups", "no longer warns of plaintext backups"),
-    ("backup-unverified", "can't read the newest backups", "no longer warns of unreadable backups"),
-];
-
-/// The name of a plugin's change, and what is said before and after the plugin.
-const PLUGIN_CHANGES: &[(&str, &str, &str)] = &[
-    ("load", "loaded", ""),
-    ("refused load", "tried to load", ", which was refused"),
-    ("shadow", "put", " in shadow"),
-    ("activate", "activated", ""),
-    ("off", "turned off", ""),
-    ("rollback", "rolled back", ""),
-];
-
-pub fn sentence_of(ClusterEvent { kind, text, .. }: &ClusterEvent) -> String {
-    let worded = match kind.as_str() {
-        "problem" => ProblemChange::parse(text).map(of_problem),
-        "policy" => of_plugin_change(text),
-        "election" | "restart" | "repair" => Some(format!("Member {text}")),
-        "member" if !text.starts_with("the ") => Some(format!("Member {text}")),
-        _ => None,
-    };
-    let plain = || text.strip_prefix("the ").map_or_else(|| text.clone(), |rest| format!("The {rest}"));
-    worded.unwrap_or_else(plain) + "."
+/// The text of an event about a change to a plugin, such as `the plugin a: activate revision 2, by ann`.
+pub struct PluginChangeText<'a> {
+    pub plugin: &'a str,
+    /// The name of the change, such as `activate`.
+    pub change: &'a str,
+    /// The plugin's revision, if the change concerns one.
+    pub revision: Option<u64>,
+    /// The caller's user name or address. May be empty.
+    pub caller: &'a str,
 }
 
-fn of_problem(ProblemChange { code, member, has_begun }: ProblemChange<'_>) -> String {
-    match (PROBLEMS.iter().find(|(known, ..)| *known == code), has_begun) {
-        (Some((_, words, _)), true) | (Some((_, _, words)), false) => format!("Member {member} {words}"),
-        // A later build may know more problems.
-        (None, true) => format!("Member {member} has the problem \"{code}\""),
-        (None, false) => format!("Member {member} no longer has the problem \"{code}\""),
+impl<'a> PluginChangeText<'a> {
+    /// Parses what [`fmt::Display`] writes. Returns `None` for any other text.
+    fn parse(text: &'a str) -> Option<Self> {
+        let (plugin, rest) = text.strip_prefix("the plugin ")?.split_once(": ")?;
+        let (change, caller) = rest.split_once(", by ")?;
+        match change.split_once(" revision ") {
+            Some((change, number)) => Some(Self { plugin, change, revision: Some(number.parse().ok()?), caller }),
+            None => Some(Self { plugin, change, revision: None, caller }),
+        }
     }
 }
 
-/// Reads a text such as `the plugin a: activate revision 2, by ann`.
-fn of_plugin_change(text: &str) -> Option<String> {
-    let (name, rest) = text.strip_prefix("the plugin ")?.split_once(": ")?;
-    let (change, caller) = rest.split_once(", by ")?;
-    let (change, which) = match change.split_once(" revision ") {
-        Some((change, number)) => (change, format!("revision {number} of ")),
-        None => (change, String::new()),
+impl fmt::Display for PluginChangeText<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the plugin {}: {}", self.plugin, self.change)?;
+        if let Some(revision) = self.revision {
+            write!(f, " revision {revision}")?;
+        }
+        write!(f, ", by {}", self.caller)
+    }
+}
+
+/// Returns an event as a whole sentence. An event of an unknown kind or form keeps its own text.
+pub fn sentence_of(ClusterEvent { kind, text, .. }: &ClusterEvent) -> String {
+    // A text begins either with an article or with the name of a member.
+    let after_article = text.strip_prefix("the ");
+    let reworded = match kind.as_str() {
+        "problem" => ProblemChange::parse(text).map(problem_sentence),
+        "policy" => PluginChangeText::parse(text).and_then(plugin_sentence),
+        "election" | "restart" | "repair" => Some(format!("Member {text}")),
+        "member" if after_article.is_none() => Some(format!("Member {text}")),
+        _ => None,
     };
-    let (_, verb, end) = PLUGIN_CHANGES.iter().find(|(known, ..)| *known == change)?;
-    let who = if caller.is_empty() { "A caller".to_owned() } else { format!("The caller {caller}") };
-    Some(format!("{who} {verb} {which}the plugin {name}{end}"))
+
+    match (reworded, after_article) {
+        (Some(sentence), _) => format!("{sentence}."),
+        (None, Some(rest)) => format!("The {rest}."),
+        (None, None) => format!("{text}."),
+    }
+}
+
+/// Says that a problem began or ended on a member.
+fn problem_sentence(ProblemChange { code, member, has_begun }: ProblemChange<'_>) -> String {
+    match Code::parse(code).and_then(problem_words) {
+        Some((began, _)) if has_begun => format!("Member {member} {began}"),
+        Some((_, ended)) => format!("Member {member} {ended}"),
+        // A later build may know more problems.
+        None if has_begun => format!("Member {member} has the problem \"{code}\""),
+        None => format!("Member {member} no longer has the problem \"{code}\""),
+    }
+}
+
+/// Says who changed a plugin, and how. Returns `None` for a change that this build does not know.
+fn plugin_sentence(PluginChangeText { plugin, change, revision, caller }: PluginChangeText<'_>) -> Option<String> {
+    let object = match revision {
+        Some(revision) => format!("revision {revision} of the plugin {plugin}"),
+        None => format!("the plugin {plugin}"),
+    };
+    let action = match change {
+        "load" => format!("loaded {object}"),
+        "refused load" => format!("tried to load {object}, which was refused"),
+        "shadow" => format!("put {object} in shadow"),
+        "activate" => format!("activated {object}"),
+        "off" => format!("turned off {object}"),
+        "rollback" => format!("rolled back {object}"),
+        _ => return None,
+    };
+
+    if caller.is_empty() {
+        return Some(format!("A caller {action}"));
+    }
+    Some(format!("The caller {caller} {action}"))
+}
+
+/// Returns what is said of a member when a problem begins, and when it ends. For a problem of the cluster, that member
+/// is the one that saw it. Returns `None` for notes and alarms, which have no events of the kind `problem`.
+fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
+    let words = match code {
+        Code::SplitBrain => ("sees members with different histories", "no longer sees different histories"),
+        Code::NoQuorum => ("has lost the quorum", "reaches a quorum again"),
+        Code::NoLeader => ("sees that the cluster has no leader", "no longer waits for an election"),
+        Code::Stalled => ("sees that the cluster is stalled", "no longer reports the cluster as stalled"),
+        Code::Diverged => ("sees that the members' data differ", "no longer sees that the members' data differ"),
+        Code::DataCorrupt => ("has corrupt data", "no longer reports corrupt data"),
+        Code::SetAside => {
+            ("has set aside data that may be missing from the cluster", "no longer warns of data that it has set aside")
+        }
+        Code::EarlierHistory => ("has found backups of an earlier history", "no longer warns of an earlier history"),
+        Code::DiskFull => ("refuses writes, since its disk is nearly full", "no longer reports a full disk"),
+        Code::CertificateExpired => {
+            ("has a certificate that is not valid now", "no longer reports an invalid certificate")
+        }
+        Code::Plugin => ("has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
+        Code::MemberUnreachable => ("is unreachable, or does not reach a peer", "is no longer reported as unreachable"),
+        Code::PeerBlocked => ("accepts no connection from a peer", "is no longer reported as blocked for a peer"),
+        Code::MemberWaiting => ("runs, but waits and does not serve", "no longer waits"),
+        Code::TwoVoters => ("sees that the cluster has only two voters", "no longer warns of two voters"),
+        Code::EvenVoters => ("sees an even number of voters", "no longer warns of an even number of voters"),
+        Code::StandbyLag => ("is a standby that lags", "is no longer reported as a standby that lags"),
+        Code::StandbyVotes => ("is a voter despite --standby", "is no longer reported as a voter with --standby"),
+        Code::RunsEtcd => ("still runs etcd", "no longer runs etcd"),
+        Code::NoFsync => ("runs with --unsafe-no-fsync", "no longer reports --unsafe-no-fsync"),
+        Code::DiskHung => ("has a disk that hangs", "no longer reports a disk that hangs"),
+        Code::MemberStalled => ("runs, but does not serve in time", "is no longer reported as stalled"),
+        Code::SlowDisk => ("has a slow disk", "no longer warns of a slow disk"),
+        Code::Lag => ("is far behind the leader", "is no longer reported as behind"),
+        Code::Quota => ("has nearly reached its quota", "is no longer near its quota"),
+        Code::QuotaWarning => ("has a warning from the quota plugin", "no longer has a warning from the quota plugin"),
+        Code::WatchLag => ("has watchers that lag", "no longer reports watchers that lag"),
+        Code::CertificateExpiring => {
+            ("has a certificate that expires soon", "no longer reports a certificate that expires soon")
+        }
+        Code::BackupFailed => ("fails to take its backups", "no longer reports failed backups"),
+        Code::BackupLost => ("has lost backups", "no longer reports lost backups"),
+        Code::BackupAhead => {
+            ("is missing writes that the backups have", "no longer reports writes that only the backups have")
+        }
+        Code::BackupBehind => ("sees that the backups are behind", "no longer warns that the backups are behind"),
+        Code::BackupTail => ("has a problem with the backup tail", "no longer reports a problem with the backup tail"),
+        Code::BackupOld => ("sees that the last backup is over two days old", "no longer warns of an old backup"),
+        Code::BackupRecipients => ("does not encrypt its backups", "no longer warns of plaintext backups"),
+        Code::BackupUnverified => ("can't read the newest backups", "no longer warns of unreadable backups"),
+        _ => return None,
+    };
+    Some(words)
 }
 
 #[cfg(test)]
@@ -98,13 +154,12 @@ mod tests {
     use kuorum_proto::kuorum::v1::Severity;
 
     use super::*;
-    use crate::codes::CODES;
 
     #[test]
     fn each_problem_that_has_events_has_its_words() {
-        let has_events = |(code, worst): &&(&str, Severity)| *worst > Severity::Note && !code.starts_with("alarm");
-        for (code, _) in CODES.iter().filter(has_events) {
-            assert!(PROBLEMS.iter().any(|(known, ..)| known == code), "{code} has no sentences");
+        for code in Code::ALL {
+            let has_events = code.severity_max() > Severity::Note && !code.is_alarm();
+            assert!(!has_events || problem_words(*code).is_some(), "{code:?} has no sentences");
         }
     }
 

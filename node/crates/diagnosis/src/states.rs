@@ -1,76 +1,106 @@
-//! The problems that follow from what members say of themselves: waits, data that was set aside, and histories that
-//! differ.
+//! The problems that follow from the members' states: waits, data that was set aside, and histories that differ.
+//!
+//! An *outsider* is an endpoint of the operator whose state belongs to no listed member, or to another history.
 
 use std::path::Path;
 
 use kuorum_base::command::Command;
 use kuorum_lifecycle::advice::are_split;
-use kuorum_member::member_state::{Coverage, MemberState, Phase, SetAsideCopy, WaitReport};
+use kuorum_member::member_state::{Coverage, MemberState, Phase, SetAsideCopy};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberStatus, Problem};
 
-use crate::codes::problem;
+use crate::codes::{ProblemCode, problem};
 use crate::pods;
 use crate::remedies::Remedies;
 use crate::state_json::state_of;
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
 
-/// Sets the fields that follow from the member's state, if it has told one.
-pub(crate) fn read_settings(member: &mut MemberStatus) {
+/// Copies the leader priority and the standby's lag from a member's state into its status, if it has reported a state.
+pub(crate) fn copy_settings_from_state(member: &mut MemberStatus) {
     let Some(state) = state_of(member) else { return };
+
     member.leader_priority = state.leadership.map_or(0, |leadership| leadership.priority);
-    if let Some(standby) = state.standby.filter(|_| member.is_learner) {
-        (member.is_standby, member.standby_lag_ms) = (true, standby.lag_ms);
+    // A voter is not a standby, even if it runs with --standby.
+    if member.is_learner
+        && let Some(standby) = state.standby
+    {
+        member.is_standby = true;
+        member.standby_lag_ms = standby.lag_ms;
     }
 }
 
-/// Adds the states that a client has got from the members. Returns those that belong to no listed member.
-pub(crate) fn merge(status: &mut ClusterStatusResponse, told: &[MemberState]) -> Vec<MemberState> {
+/// Adds to the status the states that a client got directly from its endpoints. Returns the states of outsiders.
+pub(crate) fn merge(status: &mut ClusterStatusResponse, states: &[MemberState]) -> Vec<MemberState> {
     let mut outsiders = Vec::new();
-    for state in told {
-        let id = state.data.as_ref().map(|data| data.member.0);
-        let is_named = |member: &MemberStatus| member.name == state.name || state.has_url_of(&member.peer_urls);
-        let Some(member) = status.members.iter_mut().find(|member| Some(member.id) == id || is_named(member)) else {
+    for state in states {
+        let Some(member) = status.members.iter_mut().find(|member| is_state_of(state, member)) else {
             outsiders.push(state.clone());
             continue;
         };
+
+        // The member list shows the ID of a member that has not published its name yet.
         if member.name == format!("{:x}", member.id) {
             member.name.clone_from(&state.name);
         }
-        let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
-        match state_of(member) {
-            Some(known) if are_split(&known, state) => outsiders.push(state.clone()),
-            // A report is newer, and the serving member may know findings that a caller without a login is not told.
-            Some(known) if member.report.is_some() || known.clone().without_findings() == *state => {}
-            None if member.report.is_some() && !is_in_raft => {}
-            Some(_) | None => member.state_json = state.to_json(),
+
+        let known = state_of(member);
+        if known.as_ref().is_some_and(|known| are_split(known, state)) {
+            outsiders.push(state.clone());
+        } else if is_better_state(state, known, member) {
+            member.state_json = state.to_json();
         }
     }
     outsiders
 }
 
-/// The problems of one member, without its name.
-pub(crate) fn of_state(remedies: &Remedies<'_>, state: &MemberState) -> impl Iterator<Item = Problem> {
-    of_wait(state)
-        .into_iter()
-        .chain(of_leftover_force(state))
-        .chain(state.set_aside.iter().map(|copy| of_copy(remedies, state, copy)))
+/// Returns true if a state has the member's ID, its name, or one of its peer URLs.
+fn is_state_of(state: &MemberState, member: &MemberStatus) -> bool {
+    let has_same_id = state.data.as_ref().is_some_and(|data| data.member.0 == member.id);
+    has_same_id || member.name == state.name || state.has_url_of(&member.peer_urls)
 }
 
-fn of_leftover_force(state: &MemberState) -> Option<Problem> {
-    let file = state.force_flag_file.as_ref().filter(|_| state.has_leftover_force)?;
-    let text = "was started with a --force-new-cluster that had acted before, and so has dropped no member";
+/// Returns true if the state that a client got should replace the one that the serving member has for this member.
+fn is_better_state(from_client: &MemberState, known: Option<MemberState>, member: &MemberStatus) -> bool {
+    let has_report = member.report.is_some();
+    match known {
+        // A report is newer. And the serving member may know findings that a caller without a login does not get.
+        Some(known) => !has_report && known.without_findings() != *from_client,
+        // A member that has sent a report takes part in Raft, so a state with another phase is out of date.
+        None => !has_report || matches!(from_client.phase, Phase::NoLeader | Phase::Running),
+    }
+}
+
+/// Returns the problems in one member's state, without the member's name.
+pub(crate) fn find(remedies: &Remedies<'_>, state: &MemberState) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    problems.extend(find_wait(state));
+    problems.extend(find_leftover_force(state));
+    for copy in &state.set_aside {
+        problems.push(describe_set_aside_copy(remedies, state, copy));
+    }
+    problems
+}
+
+/// Returns a note if `--force-new-cluster` is still set from an earlier forced start.
+fn find_leftover_force(state: &MemberState) -> Option<Problem> {
+    if !state.has_leftover_force {
+        return None;
+    }
+
+    let remove = Command::RemoveFile { path: state.force_flag_file.as_ref()? };
+    let text = "ignored --force-new-cluster, because an earlier start already used that flag; no member was dropped";
     let advice = format!(
-        "remove that flag and --notify-clients; only to force it a second time, stop it, run `{}` on its machine, and \
-         start it with both",
-        Command::RemoveFile { path: file }
+        "remove that flag and --notify-clients; only to force the member a second time, stop it, run `{remove}` on its \
+         machine, and start it with both flags"
     );
-    Some(problem(Note, "leftover-force", text, advice))
+    Some(problem(Note, ProblemCode::LeftoverForce, text, advice))
 }
 
-fn of_wait(state: &MemberState) -> Option<Problem> {
-    let text = match state.phase {
+/// Returns a problem if the member waits instead of serving, or is in conflict with a peer.
+fn find_wait(state: &MemberState) -> Option<Problem> {
+    let situation = match state.phase {
         Phase::NoData => "runs without data, and waits to join",
         Phase::Corrupt => "runs with corrupt data, and waits",
         Phase::Excluded => "runs with data that its peers do not accept, and waits",
@@ -78,101 +108,143 @@ fn of_wait(state: &MemberState) -> Option<Problem> {
         Phase::NoLeader | Phase::Running if state.wait_report.is_some() => "is in conflict with a peer",
         Phase::NoLeader | Phase::Running => return None,
     };
-    let found = match &state.wait_report {
-        Some(WaitReport { reason, remedy, is_split_brain: true, .. }) => {
-            problem(Critical, "split-brain", reason, remedy)
-        }
-        // Clients that still have the old endpoints write to that cluster.
-        Some(WaitReport { reason, remedy, .. })
-            if state.phase == Phase::Running && !state.failed_over_from.is_empty() =>
-        {
-            problem(Critical, "split-brain", reason, remedy)
-        }
-        Some(WaitReport { reason, remedy, .. }) => {
-            problem(Warning, "member-waiting", format!("{text}: {reason}"), remedy)
-        }
-        None => problem(Warning, "member-waiting", text, "keep its data directory; its log says what it waits for"),
+    let Some(wait) = &state.wait_report else {
+        let advice = "keep the member's data directory; its log says what it waits for";
+        return Some(problem(Warning, ProblemCode::MemberWaiting, situation, advice));
     };
-    Some(Problem { advice: pods::for_conflict(state).unwrap_or(found.advice), ..found })
-}
 
-fn of_copy(
-    remedies: &Remedies<'_>,
-    state: &MemberState,
-    SetAsideCopy { path, reason, revision, coverage }: &SetAsideCopy,
-) -> Problem {
-    let (severity, verdict) = match coverage {
-        Coverage::Pending => (Note, "it is not compared with the cluster's data yet".to_owned()),
-        Coverage::Complete => (Note, "the cluster has all that can be read of it".to_owned()),
-        Coverage::Unproved(why) => (Warning, format!("it may have writes that the cluster lacks: {why}")),
-        Coverage::Lacking(what) => (Critical, format!("it has writes that the cluster lacks: {what}")),
-    };
-    let revision = revision.map_or("an unknown revision".to_owned(), |revision| revision.to_string());
-    let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
-    let copy = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
-    let file = &format!("./{}-{copy}.db", state.name.replace('/', "-"));
-    if let Some(pod) = &state.pod {
-        return problem(severity, "set-aside", text, pods::for_copy(pod.named(&state.name), path));
+    let advice = pods::conflict_advice(state).unwrap_or_else(|| wait.remedy.clone());
+    // After a failover, clients that still have the old endpoints write to the other side of the conflict.
+    let serves_after_failover = state.phase == Phase::Running && !state.failed_over_from.is_empty();
+    if wait.is_split_brain || serves_after_failover {
+        return Some(problem(Critical, ProblemCode::SplitBrain, &wait.reason, advice));
     }
-    let advice = format!(
-        "on its machine, `{}` turns it into a snapshot, and {} lists the keys that differ; see \"Recover data that was \
-         set aside\" in the manual; once nothing of it is needed, delete that directory, which ends this report",
-        Command::Salvage { file, data_dir: path, wal_dir: None },
-        remedies.command(Command::KeysDiff { from: file })
-    );
-    problem(severity, "set-aside", text, advice)
+    Some(problem(Warning, ProblemCode::MemberWaiting, format!("{situation}: {}", wait.reason), advice))
 }
 
-/// Finds two members whose data can never be merged.
-pub(crate) fn of_histories(states: &[MemberState]) -> Option<Problem> {
-    let mut pairs =
-        states.iter().enumerate().flat_map(|(at, one)| states[at + 1..].iter().map(move |other| (one, other)));
-    let (one, other) = pairs.find(|(one, other)| are_split(one, other))?;
-    let side = |state: &MemberState| {
-        let (cluster, revision) = state.data.as_ref().map(|data| (data.history.cluster, data.revision))?;
-        Some(format!("{} (cluster {cluster}) at revision {revision}", state.name))
+/// Returns the problem for former data that a member has set aside. It is the more severe, the surer it is that the
+/// copy has writes that the cluster does not have.
+fn describe_set_aside_copy(remedies: &Remedies<'_>, state: &MemberState, copy: &SetAsideCopy) -> Problem {
+    let SetAsideCopy { path, reason, revision, coverage } = copy;
+    let (severity, verdict) = match coverage {
+        Coverage::Pending => (Note, "the copy is not compared with the cluster's data yet".to_owned()),
+        Coverage::Complete => (Note, "the cluster has every write that is readable in the copy".to_owned()),
+        Coverage::Unproved(why) => (Warning, format!("the copy may have writes that the cluster does not have: {why}")),
+        Coverage::Lacking(what) => (Critical, format!("the copy has writes that the cluster does not have: {what}")),
     };
-    let effect = match (one.phase, other.phase) {
-        (Phase::Running, Phase::Running) => "both sides take writes",
-        _ => "either may have the only copy of acknowledged writes",
+    let revision = match revision {
+        Some(revision) => revision.to_string(),
+        None => "an unknown revision".to_owned(),
     };
-    let text = format!("{} and {} have different histories: {effect}", side(one)?, side(other)?);
+    let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
+
+    if let Some(pod) = &state.pod {
+        return problem(severity, ProblemCode::SetAside, text, pods::set_aside_advice(pod.named(&state.name), path));
+    }
+
+    let dir_name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
+    let file = &format!("./{}-{dir_name}.db", state.name.replace('/', "-"));
+    let salvage = Command::Salvage { file, data_dir: path, wal_dir: None };
+    let diff = remedies.command(Command::KeysDiff { from: file });
+    let advice = format!(
+        "on the member's machine, `{salvage}` turns the copy into a snapshot, and {diff} lists the keys that differ; \
+         see \"Recover data that was set aside\" in the manual; once you need nothing from the copy, delete that \
+         directory, which ends this report"
+    );
+    problem(severity, ProblemCode::SetAside, text, advice)
+}
+
+/// Returns a split brain for the first two members whose data can never be merged, or `None` if there are no such two.
+pub(crate) fn find_split_histories(states: &[MemberState]) -> Option<Problem> {
+    for (position, one) in states.iter().enumerate() {
+        for other in &states[position + 1..] {
+            if are_split(one, other) {
+                return describe_split(one, other);
+            }
+        }
+    }
+    None
+}
+
+/// Returns the split brain between two members, or `None` if one of them has no data.
+fn describe_split(one: &MemberState, other: &MemberState) -> Option<Problem> {
+    let both_run = one.phase == Phase::Running && other.phase == Phase::Running;
+    let effect =
+        if both_run { "both sides take writes" } else { "either may have the only copy of acknowledged writes" };
+    let text = format!("{} and {} have different histories: {effect}", describe_side(one)?, describe_side(other)?);
+
     if one.pod.is_some() && other.pod.is_some() {
-        return Some(problem(Critical, "split-brain", text, pods::TWO_HISTORIES));
+        return Some(problem(Critical, ProblemCode::SplitBrain, text, pods::TWO_HISTORIES));
     }
     Some(split_brain(text))
 }
 
-/// Finds a split brain in the `other` status, which `url` serves: the same cluster ID, but a leader that is no member.
+/// Names a member with its cluster ID and revision. Returns `None` if it has no data.
+fn describe_side(state: &MemberState) -> Option<String> {
+    let data = state.data.as_ref()?;
+    Some(format!("{} (cluster {}) at revision {}", state.name, data.history.cluster, data.revision))
+}
+
+/// Compares a status with the `other` status, which `url` serves. Returns a split brain if that one has the same
+/// cluster ID, but a leader that is not a member here.
 pub fn split_brain_with(status: &ClusterStatusResponse, url: &str, other: &ClusterStatusResponse) -> Option<Problem> {
-    let leader = other.members.iter().find(|member| member.is_leader && member.is_reachable)?.id;
-    if other.cluster_id != status.cluster_id || status.members.iter().any(|member| member.id == leader) {
+    let other_leader = other.members.iter().find(|member| member.is_leader && member.is_reachable)?;
+    let is_member_here = status.members.iter().any(|member| member.id == other_leader.id);
+    if other.cluster_id != status.cluster_id || is_member_here {
         return None;
     }
+
     let text = format!("{url} has the same cluster ID, but other members and another leader: both sides take writes");
     Some(split_brain(text))
 }
 
 fn split_brain(text: String) -> Problem {
     let advice = format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}");
-    problem(Critical, "split-brain", text, advice)
+    problem(Critical, ProblemCode::SplitBrain, text, advice)
 }
 
-/// Finds a member that has applied as many entries as another, and has a lower revision.
-pub(crate) fn of_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
-    let members = &remedies.status.members;
-    let known = || members.iter().filter_map(|member| Some((member, member.report.as_ref()?.applied_revision?)));
-    let mut pairs = known().flat_map(|one| known().map(move |other| [one, other]));
-    let pair = pairs.find(|[(_, one), (_, other)]| one.index >= other.index && one.revision < other.revision)?;
-    let [one, other] = pair.map(|(member, AppliedRevision { index, revision })| {
-        format!("{} has revision {revision} after Raft entry {index}", member.name)
-    });
-    let [save_one, save_other] = pair.map(|(member, _)| {
-        remedies.at([member], Command::SnapshotSave { file: &format!("./member-{:x}.db", member.id) })
-    });
-    let advice = format!(
-        "either may have acknowledged writes that the other lacks, so stop the clients, save both with {save_one} and \
-        {save_other}, and {TWO_HISTORIES}"
-    );
-    Some(problem(Critical, "diverged", format!("the members' data differ: {one}, but {other}"), advice))
+/// Returns a problem if a member has applied at least as many Raft entries as another, but has a lower revision. The
+/// same entries always give the same revision, so the data of the two differ.
+pub(crate) fn find_diverged_revisions(remedies: &Remedies<'_>) -> Option<Problem> {
+    let mut positions = Vec::new();
+    for member in &remedies.status.members {
+        if let Some(applied) = member.report.as_ref().and_then(|report| report.applied_revision) {
+            positions.push(AppliedPosition { member, applied });
+        }
+    }
+
+    for one in &positions {
+        for other in &positions {
+            if one.applied.index >= other.applied.index && one.applied.revision < other.applied.revision {
+                let text = format!("the members' data differ: {}, but {}", one.describe(), other.describe());
+                let advice = format!(
+                    "each member may have acknowledged writes that the other does not have, so stop the clients, save \
+                     both with {} and {}, and {TWO_HISTORIES}",
+                    one.save_command(remedies),
+                    other.save_command(remedies)
+                );
+                return Some(problem(Critical, ProblemCode::Diverged, text, advice));
+            }
+        }
+    }
+    None
+}
+
+/// A member, with its last applied Raft entry and the revision after that entry.
+struct AppliedPosition<'a> {
+    member: &'a MemberStatus,
+    applied: AppliedRevision,
+}
+
+impl AppliedPosition<'_> {
+    fn describe(&self) -> String {
+        let AppliedRevision { index, revision } = self.applied;
+        format!("{} has revision {revision} after Raft entry {index}", self.member.name)
+    }
+
+    /// Returns the command that saves a snapshot of this member.
+    fn save_command(&self, remedies: &Remedies<'_>) -> String {
+        let file = format!("./member-{:x}.db", self.member.id);
+        remedies.command_at([self.member], Command::SnapshotSave { file: &file })
+    }
 }

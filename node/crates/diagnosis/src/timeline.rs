@@ -6,21 +6,39 @@ use kuorum_proto::kuorum::v1::ClusterEvent;
 
 use crate::sentences::sentence_of;
 
-/// Joins the members' lists, the newest first. An event that several have seen appears once.
+/// Merges the members' lists of events into one, the newest first, and gives each event its sentence.
+///
+/// An event that several members have seen appears once, with the earliest of their times.
 pub fn merge_events(lists: impl Iterator<Item = Vec<ClusterEvent>>) -> Vec<ClusterEvent> {
-    let numbered = lists.enumerate().flat_map(|(member, list)| list.into_iter().map(move |event| (member, event)));
-    let mut all = Vec::from_iter(numbered);
+    let mut records = Vec::new();
+    for (member, list) in lists.enumerate() {
+        for event in list {
+            records.push((member, event));
+        }
+    }
+    records.sort_by_key(|(_, event)| event.at_ms);
+
+    // For each text, the members that have recorded its latest occurrence.
     let mut witnesses = BTreeMap::<String, BTreeSet<usize>>::new();
-    all.sort_by_key(|(_, event)| event.at_ms);
-    all.retain(|(member, event)| {
+    let mut merged = Vec::new();
+    for (member, event) in records {
         let seen_by = witnesses.entry(event.text.clone()).or_default();
-        // A term has one election. An older build records it again at each start.
-        if seen_by.contains(member) && event.kind != "election" {
+
+        // If one member records a text twice, the event has happened again. But a term has only one election, which an
+        // older build records again at each start.
+        let has_happened_again = seen_by.contains(&member) && event.kind != "election";
+        if has_happened_again {
             seen_by.clear();
         }
-        seen_by.insert(*member) && seen_by.len() == 1
-    });
-    all.into_iter().rev().map(|(_, event)| ClusterEvent { sentence: sentence_of(&event), ..event }).collect()
+
+        if seen_by.is_empty() {
+            merged.push(ClusterEvent { sentence: sentence_of(&event), ..event });
+        }
+        seen_by.insert(member);
+    }
+
+    merged.reverse();
+    merged
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ async fn the_preferred_member_leads_again_but_not_against_an_operator() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 3, &["--leader-priority=n3=9,n2=5"]);
     cluster.members[0].flags.push("--leader-priority=N1=1".to_owned());
     cluster.start().await;
-    until(&cluster.members[0], |status| status["problems"].to_string().contains("which is no member")).await;
+    until(&cluster.members[0], |status| status["problems"].to_string().contains("which is not a member")).await;
     leads(&mut cluster, 2).await;
 
     let request = pb::MoveLeaderRequest { target_id: cluster.id(0).await };

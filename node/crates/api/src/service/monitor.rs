@@ -19,7 +19,7 @@ use futures::future::join_all;
 use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::copy;
 use kuorum_base::{files, metrics};
-use kuorum_diagnosis::Observation;
+use kuorum_diagnosis::{CertificateRole, Observation, ProblemCode};
 pub(super) use kuorum_lifecycle::advice::label;
 use kuorum_member::member_state::Phase;
 use kuorum_plugin_host::LastBackup;
@@ -225,7 +225,7 @@ pub(crate) async fn identity(
     let severity = health.as_ref().map(|health| health.severity);
     let problem = health.and_then(|health| health.problem);
     // Reads go on while disks hang.
-    let is_stalled = problem.as_ref().is_some_and(|problem| problem.code == "stalled")
+    let is_stalled = problem.as_ref().and_then(ProblemCode::of) == Some(ProblemCode::Stalled)
         || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
     let permit = authorization::permit(&node, &caller, |_, _| Ok(())).await?;
     let auth_enabled = node.users.auth.is_enabled();
@@ -417,7 +417,7 @@ pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {
     let mut all = Vec::new();
     for (port, credentials) in [("client port", &node.own.tls.clients), ("peer port", &node.own.tls.peers)] {
         all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {
-            role: format!("{port}'s {role}"),
+            role: CertificateRole { port, usage: role }.to_string(),
             file: file.map(|file| file.display().to_string()).unwrap_or_default(),
             not_before_s: Some(certificate.not_before_s()),
             not_after_s: certificate.not_after_s(),

@@ -47,6 +47,13 @@ const ATTEMPTS_MAX: u32 = 16;
 /// The ids of deleted backups in one line of `plugin tail`.
 const SHOWN_IDS_MAX: usize = 64;
 
+/// Returns true if the `trouble` in a member's backup report says that the schedule plugin fails.
+///
+/// The report has no typed field for this, and members of older releases send the same text. This is its only parser.
+pub fn is_schedule_failure(trouble: &str) -> bool {
+    trouble.ends_with(NO_PLAN)
+}
+
 pub struct BackupPlanner {
     pub schedule: BuiltinBackupSchedule,
     pub plugins: LoadedPlugins,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
-use kuorum_diagnosis::{OpenProblem, ProblemChange};
+use kuorum_diagnosis::{OpenProblem, PluginChangeText, ProblemChange};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_proto::kuorum::v1::{ClusterEvent, Plugin, PluginChange};
 use kuorum_state::cluster::{Member, MemberId};
@@ -153,9 +153,9 @@ fn facts(node: &Node) -> Facts {
     node.plugins.visit(&mut |Plugin { name, changes, .. }| {
         add("policy", name, format!("the plugin {name} was added"), Some(format!("the plugin {name} was removed")));
         for PluginChange { change, revision, user, remote, at_ms } in changes {
-            let which = (*revision > 0).then(|| format!(" revision {revision}"));
-            let who = if user.is_empty() { remote } else { user };
-            let text = format!("the plugin {name}: {change}{}, by {who}", which.unwrap_or_default());
+            let revision = (*revision > 0).then_some(*revision);
+            let caller = if user.is_empty() { remote } else { user };
+            let text = PluginChangeText { plugin: name, change, revision, caller }.to_string();
             add("policy", &format!("{name} {at_ms} {change}"), text, None);
         }
     });

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use kuorum_base::clock::unix_ms;
 use kuorum_base::metrics;
-use kuorum_diagnosis::{CODES, OpenProblem, ProblemChange, open_problems, reported_problems, state_of};
+use kuorum_diagnosis::{OpenProblem, ProblemChange, ProblemCode, open_problems, reported_problems, state_of};
 use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
     ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
@@ -166,8 +166,9 @@ impl Health {
 }
 
 pub(super) fn export(problems: &[&Problem]) {
-    for (code, _) in CODES {
-        let severities = problems.iter().filter(|problem| problem.code == *code).map(|problem| problem.severity);
+    for code in ProblemCode::ALL {
+        let code = code.as_str();
+        let severities = problems.iter().filter(|problem| problem.code == code).map(|problem| problem.severity);
         metrics::get().set_problem(code, severities.max().unwrap_or(0));
     }
 }

@@ -1,0 +1,294 @@
+//! The problems of one member: it does not answer, does not serve, lags, has corrupt data or nears its quota.
+//!
+//! The problems are returned without the member's name. The caller adds it.
+
+use kuorum_base::clock::date;
+use kuorum_base::command::Command;
+use kuorum_member::member_state::{MemberState, Phase};
+use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
+use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, Problem};
+
+use crate::codes::{ProblemCode, problem};
+use crate::disk_problems::WAL_WAIT_MS_MAX;
+use crate::quorum::any_member_serves_reads;
+use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, check_disk_advice, quota_percent};
+use crate::state_json::states_of;
+use crate::{
+    alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, standby, states,
+};
+
+/// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
+const LAG_MAX: u64 = 5_000;
+/// An API server waits this long for its watch.
+const WATCH_LAG_MS_MAX: u64 = 3_000;
+/// The time after a start within which members connect to each other.
+pub(crate) const CONNECT_MS_MAX: u64 = 10_000;
+
+/// Returns all problems of one member. `state` is that member's state, if it has reported one.
+pub(crate) fn find(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&MemberState>) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    match &member.report {
+        Some(report) => problems.extend(find_in_report(remedies, member, report)),
+        None => problems.extend(explain_missing_report(remedies, member, state)),
+    }
+    if let Some(state) = state {
+        problems.extend(states::find(remedies, state));
+    }
+    problems.extend(standby::find(remedies, member, state));
+    problems
+}
+
+/// Returns the problem that says why a member has sent no report. Returns `None` if the member's state explains that,
+/// since [`states::find`] then reports it.
+fn explain_missing_report(
+    remedies: &Remedies<'_>,
+    member: &MemberStatus,
+    state: Option<&MemberState>,
+) -> Option<Problem> {
+    if member.has_reports {
+        let text = "has not sent its report in time, so its state is unknown";
+        let advice = "the member may be overloaded; check its CPU, its memory and its log";
+        return Some(problem(Warning, ProblemCode::MemberStalled, text, advice));
+    }
+    if member.is_reachable {
+        let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
+        let advice = format!("upgrade the member; {}", remedies.next_upgrade_step());
+        return Some(problem(Note, ProblemCode::OldBuild, text, advice));
+    }
+
+    let peer_urls = member.peer_urls.join(",");
+    if member.runs_etcd {
+        let text = format!("still runs etcd at {peer_urls}: it gets no writes, and its clients' watches hang");
+        let advice = "stop etcd there, and start Kuorum with the same flags";
+        return Some(problem(Warning, ProblemCode::RunsEtcd, text, advice));
+    }
+
+    let Some(state) = state else {
+        let advice = unreachable_advice(remedies, member);
+        return Some(problem(Warning, ProblemCode::MemberUnreachable, "does not answer", advice));
+    };
+    let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
+    if state.wait_report.is_some() || !is_in_raft {
+        return None;
+    }
+    // Without a serving member, no peer has tried to reach this one.
+    if remedies.status.member_id == 0 {
+        return None;
+    }
+
+    let text = "runs, but does not answer at its peer URL";
+    let advice = format!("check the network to {peer_urls}, and the member's log");
+    Some(problem(Warning, ProblemCode::MemberUnreachable, text, advice))
+}
+
+/// Says what to do about a member that gives no answer at all.
+fn unreachable_advice(remedies: &Remedies<'_>, member: &MemberStatus) -> String {
+    let status = remedies.status;
+    if let Some(advice) = pods::unreachable_advice(&member.name, &states_of(status)) {
+        return advice;
+    }
+
+    let mut advice = format!("start it, or check the network to {}", member.peer_urls.join(","));
+    if member.seen_ms > 0 {
+        advice += &format!(", where it last answered at {}", date::text(member.seen_ms));
+    }
+    if member.is_standby {
+        advice += "; if the cluster has failed over to this standby, stop the other members, since the standby will \
+            never get their writes";
+    }
+
+    // A member that a peer still reaches is alive, and must not be rebuilt or replaced.
+    let mut peers = status.members.iter().filter(|peer| peer.id != status.member_id);
+    if let Some(peer) = peers.find(|peer| is_connected(peer, member)) {
+        advice += &format!("; {} is still connected to it", peer.name);
+    } else if remedies.commits_writes {
+        let verb = if member.is_learner { "remove" } else { "replace" };
+        advice += &format!(
+            "; if its data is lost or corrupt, start it with --auto-join, or first run kuorum member rebuild with its \
+             usual flags; only if its machine is lost for good, {verb} it with {}",
+            remedies.replace_command(member)
+        );
+    }
+    advice
+}
+
+/// Returns true if `from` reports a connection to `to`.
+fn is_connected(from: &MemberStatus, to: &MemberStatus) -> bool {
+    from.report.as_ref().is_some_and(|report| report.connected.contains(&to.id))
+}
+
+/// Returns the problems of a member that has sent its report.
+fn find_in_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Vec<Problem> {
+    let status = remedies.status;
+    let mut problems = disk_problems::find(member, report);
+
+    problems.extend(plugin_problems::find_held_history(member, report));
+    problems.extend(plugin_problems::find_compaction_override(report));
+    if report.leader == member.id {
+        problems.extend(plugin_problems::find_for_leader(remedies, report));
+    }
+
+    problems.extend(find_stall(status, member, report));
+    problems.extend(find_unreached_peers(status, report));
+    problems.extend(find_blocked_peer_port(status, member));
+
+    // The lag of a standby is measured in time, and is a problem of its own.
+    if member.lag > LAG_MAX && !member.is_standby {
+        let text = format!("is {} entries behind the leader", member.lag);
+        let advice = format!(
+            "the member may be catching up after a start; if this lasts, check its network, and {}",
+            check_disk_advice(member)
+        );
+        problems.push(problem(Warning, ProblemCode::Lag, text, advice));
+    }
+    if !report.corruption.is_empty() {
+        let text = format!("has corrupt data: {}", report.corruption);
+        problems.push(problem(Critical, ProblemCode::DataCorrupt, text, corruption_advice(status)));
+    }
+
+    problems.extend(find_nearly_full_quota(remedies, report));
+    problems.extend(find_watch_lag(remedies, member, report));
+    problems.extend(certificate_problems::find(&report.certificates, status.now_ms));
+    problems.extend(plugin_problems::find(remedies, report));
+    if let Some(backups) = &report.backups {
+        problems.extend(backup_problems::find_for_member(remedies, member, backups));
+    }
+    problems
+}
+
+/// Returns a warning if this member serves no linearizable read while another member does.
+fn find_stall(status: &ClusterStatusResponse, member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
+    // If no member serves reads, that is one problem of the cluster.
+    if report.serves_reads || !any_member_serves_reads(status) {
+        return None;
+    }
+
+    let is_wal_stuck = report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked;
+    let reports = status.members.iter().filter_map(|other| other.report.as_ref());
+    let receives_snapshot = reports.flat_map(|other| &other.copies).any(|copy| copy.receiver == member.id);
+    let advice = if is_wal_stuck {
+        "the member can't write its WAL; repair its disk, or free space on it".to_owned()
+    } else if receives_snapshot {
+        "wait until the member has received the leader's snapshot; if the transfer keeps restarting, see the leader's \
+         log"
+        .to_owned()
+    } else {
+        format!("check its network to the leader, and {}", check_disk_advice(member))
+    };
+
+    let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
+    Some(problem(Warning, ProblemCode::MemberStalled, text, advice))
+}
+
+/// Returns a warning for each running peer to which the reporting member has no connection.
+fn find_unreached_peers(status: &ClusterStatusResponse, report: &MemberReport) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for peer in &status.members {
+        let Some(peer_report) = &peer.report else { continue };
+
+        let had_time_to_connect = peer_report.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX;
+        if had_time_to_connect && report.unconnected.contains(&peer.id) {
+            let text = format!("does not reach {0}, although {0} is running", peer.name);
+            let advice = format!("check its network to {}", peer.peer_urls.join(","));
+            problems.push(problem(Warning, ProblemCode::MemberUnreachable, text, advice));
+        }
+    }
+    problems
+}
+
+/// Returns a warning if peers can't open a connection to this member. Only their reports show that.
+fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus) -> Option<Problem> {
+    let mut callers = Vec::new();
+    let mut errors = Vec::new();
+    for peer in &status.members {
+        let Some(report) = &peer.report else { continue };
+        if let Some(blocked) = report.blocked_peers.iter().find(|blocked| blocked.id == member.id) {
+            callers.push(peer.name.as_str());
+            errors.push(&blocked.error);
+        }
+    }
+    let error = errors.first()?;
+    let callers = callers.join(", ");
+
+    let effect = if member.is_leader {
+        "while it leads, no member can join by --auto-join (etcdctl move-leader helps)"
+    } else {
+        "the corruption check can't compare its data"
+    };
+    let text = format!("accepts no peer connection from {callers} ({error}): it serves, but {effect}");
+    let advice = format!(
+        "let {callers} reach {}: check the firewall, DNS, and that member's --listen-peer-urls and peer certificate; \
+         if the member has moved, change its peer URL; for the risks, see \"A member that can only call out\" in the \
+         manual",
+        member.peer_urls.join(",")
+    );
+    Some(problem(Warning, ProblemCode::PeerBlocked, text, advice))
+}
+
+/// Says what to do about a member with corrupt data. That depends on whether other members can supply intact data.
+pub(crate) fn corruption_advice(status: &ClusterStatusResponse) -> String {
+    let last_resort = "keep the data directory, and follow \"Recover from a lost value\" in the manual for a value, or \
+        \"Salvage a damaged member\" for a table";
+    let rebuild = "if the member exits instead, rebuild it with --auto-join or kuorum member rebuild";
+
+    if status.members.len() == 1 {
+        format!("no other member has the data, so {last_resort}")
+    } else if status.members.iter().all(reports_corruption) {
+        format!(
+            "every member has corrupt data, so do not rebuild any member; unless they repair each other, {last_resort}"
+        )
+    } else if status.members.iter().all(|member| member.is_reachable) {
+        format!(
+            "wait while the member repairs its values from the others; {rebuild}; if the repair makes no progress and \
+             no member has a good copy, {last_resort}"
+        )
+    } else {
+        format!(
+            "start the members that are down, so that this member can repair its values from them; {rebuild}; if no \
+             member has a good copy, {last_resort}"
+        )
+    }
+}
+
+fn reports_corruption(member: &MemberStatus) -> bool {
+    member.report.as_ref().is_some_and(|report| !report.corruption.is_empty())
+}
+
+/// Returns a warning if a member's store is close to its quota.
+fn find_nearly_full_quota(remedies: &Remedies<'_>, report: &MemberReport) -> Option<Problem> {
+    let percent = quota_percent(report, report.db_bytes);
+    // The alarm for the quota has the same figures and the same remedy.
+    if percent < QUOTA_PERCENT_MAX || alarm_problems::has_quota_alarm(remedies.status) {
+        return None;
+    }
+
+    let text = format!("has used {percent}% of its quota: {}", remedies.describe_store_usage(report));
+    let advice = remedies.if_writes_commit(remedies.free_quota_advice().unwrap_or_default());
+    Some(problem(Warning, ProblemCode::Quota, text, advice))
+}
+
+/// Returns a warning if the member is slow to prepare watch events, or else if its slowest watcher is far behind.
+fn find_watch_lag(remedies: &Remedies<'_>, member: &MemberStatus, report: &MemberReport) -> Option<Problem> {
+    if report.watch_lag_ms >= WATCH_LAG_MS_MAX {
+        let text = format!("takes {} s to prepare the events for its watchers", report.watch_lag_ms / 1_000);
+        let advice = format!("check its CPU, and {}", check_disk_advice(member));
+        return Some(problem(Warning, ProblemCode::WatchLag, text, advice));
+    }
+
+    let watcher = report.slowest_watcher.as_ref()?;
+    if watcher.lag_ms < WATCH_LAG_MS_MAX {
+        return None;
+    }
+
+    let address = &watcher.caller.as_ref()?.address;
+    let cause = if watcher.is_stalled { "does not read, or reads too slowly" } else { "is catching up" };
+    let text = format!(
+        "has a watcher that is {} s and {} revisions behind: its client at {address}, port {}, {cause}",
+        watcher.lag_ms / 1_000,
+        watcher.revisions,
+        watcher.port
+    );
+    let top = remedies.command(Command::Top);
+    let advice = format!("if this lasts, restart that client; {top} lists the watchers that lag");
+    Some(problem(Warning, ProblemCode::WatchLag, text, advice))
+}

@@ -28,6 +28,7 @@ const PRINT_DELAY: Duration = Duration::from_secs(10);
 /// A restore may take an hour. Helm's `--timeout` is usually shorter.
 const WAIT_MAX: Duration = Duration::from_secs(80 * 60);
 
+/// Waits until the release that `json` describes is complete. Any failure ends the job for good.
 pub(super) fn run(json: &str) -> ExitCode {
     match kuorum_client::block_on(wait(json)) {
         Ok(()) => ExitCode::SUCCESS,
@@ -38,9 +39,11 @@ pub(super) fn run(json: &str) -> ExitCode {
     }
 }
 
+/// Polls the pods until all have been ready for [`STABLE_MIN`], and prints what it waits for. Fails after [`WAIT_MAX`],
+/// or if the release asks for a restore that did not happen.
 async fn wait(json: &str) -> Result<()> {
     let rollout: Rollout = serde_json::from_str(json).context(VARIABLE)?;
-    let endpoints = Vec::from_iter(rollout.pods.iter().map(|pod| pod.client_url.clone()));
+    let endpoints = rollout.pods.iter().map(|pod| pod.client_url.clone()).collect();
     let access = TlsFlags::default().resolve()?;
     let members = ClusterEndpoints { endpoints, access, login: Login::Anonymous, timeout: POLL_INTERVAL };
 
@@ -49,7 +52,8 @@ async fn wait(json: &str) -> Result<()> {
     let mut log = PendingLog::default();
     while waiting.elapsed() < WAIT_MAX {
         let probes = probe::ask_all(&members, &members.endpoints).await;
-        let answers = Vec::from_iter(probes.into_iter().map(|probe| pod_answer(probe.answer)));
+        let answers: Vec<_> = probes.into_iter().map(|probe| pod_answer(probe.answer)).collect();
+
         match rollout.assess(&answers) {
             RolloutState::Complete if since_pending.elapsed() >= STABLE_MIN => {
                 output::line("all pods serve with the values of this release");
@@ -67,7 +71,11 @@ async fn wait(json: &str) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    bail!("the release is not complete after {} minutes", WAIT_MAX.as_secs() / 60)
+
+    bail!(
+        "the release is not complete after {} minutes; see with `kubectl get pods` which pod is not ready",
+        WAIT_MAX.as_secs() / 60
+    )
 }
 
 /// The lines that say what is missing now. Each has the time at which it is to be printed, or `None` once it is.
@@ -75,11 +83,14 @@ async fn wait(json: &str) -> Result<()> {
 struct PendingLog(BTreeMap<String, Option<Duration>>);
 
 impl PendingLog {
+    /// Takes the present list of what is missing. Prints each line once, after it has been listed for [`PRINT_DELAY`].
     fn update(&mut self, missing: &[String], now: Duration) {
         self.0.retain(|line, _| missing.contains(line));
+
         for line in missing {
-            let due = self.0.entry(line.clone()).or_insert(Some(now + PRINT_DELAY));
-            if due.take_if(|due| *due <= now).is_some() {
+            let print_at = self.0.entry(line.clone()).or_insert(Some(now + PRINT_DELAY));
+            if print_at.is_some_and(|time| time <= now) {
+                *print_at = None;
                 output::line(&format!("after {} s: {line}", now.as_secs()));
             }
         }

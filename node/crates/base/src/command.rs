@@ -13,6 +13,24 @@ use std::fmt;
 
 pub use self::restoring::{BackupSource, ClusterRestore, Keys, KeysRestore, PastPoint, WriteKinds, key_argument};
 
+/// A printed command that calls the cluster, split into the parts that [`Command::at`] has joined.
+///
+/// Members send their advice as text, so this is the one parser for the commands in it.
+pub struct ClusterCall<'a> {
+    /// The line without its endpoints.
+    pub command: &'a str,
+    pub endpoints: &'a str,
+    pub is_etcdctl: bool,
+}
+
+impl<'a> ClusterCall<'a> {
+    /// Returns `None` for a text that is not a command with `--endpoints`.
+    pub fn parse(line: &'a str) -> Option<Self> {
+        let (command, endpoints) = line.rsplit_once(" --endpoints=")?;
+        Some(Self { command, endpoints, is_etcdctl: command.starts_with("etcdctl ") })
+    }
+}
+
 /// Paths and URLs are texts, since most come from another member's report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Command<'a> {

@@ -4,30 +4,35 @@ use std::time::Duration;
 
 use kuorum_base::progress::left_text;
 use kuorum_client::units::{size_text, time_text};
-use kuorum_proto::kuorum::v1::{ClusterStatusResponse, CopyProgress, MemberStatus};
+use kuorum_proto::kuorum::v1::{ClusterStatusResponse, CopyProgress};
 use serde_json::{Value, json};
 
-/// A line for each copy.
-pub(super) fn copies_text(status: &ClusterStatusResponse) -> Vec<String> {
-    let of_member = |member: &MemberStatus| {
-        let copies = member.report.iter().flat_map(|report| &report.copies);
-        Vec::from_iter(copies.map(|copy| format!("{} {}: {}", member.name, action(copy, status), progress(copy))))
-    };
-    status.members.iter().flat_map(of_member).collect()
+/// Returns a line for each copy that any member is making.
+pub(super) fn copy_lines(status: &ClusterStatusResponse) -> Vec<String> {
+    let mut lines = Vec::new();
+    for member in &status.members {
+        let Some(report) = &member.report else { continue };
+        for copy in &report.copies {
+            lines.push(format!("{} {}: {}", member.name, action_text(copy, status), progress_text(copy)));
+        }
+    }
+    lines
 }
 
+/// Returns one copy as JSON. A receiver or a total size that the copy does not have is null.
 pub(super) fn copy_json(copy: &CopyProgress) -> Value {
     json!({
         "kind": copy.kind,
-        "receiver": Some(copy.receiver).filter(|id| *id != 0).map(|id| format!("{id:x}")),
+        "receiver": (copy.receiver != 0).then(|| format!("{:x}", copy.receiver)),
         "done_bytes": copy.done_bytes,
-        "total_bytes": Some(copy.total_bytes).filter(|bytes| *bytes > 0),
+        "total_bytes": (copy.total_bytes > 0).then_some(copy.total_bytes),
         "elapsed_ms": copy.elapsed_ms,
         "left_ms": copy.left_ms
     })
 }
 
-fn action(copy: &CopyProgress, status: &ClusterStatusResponse) -> String {
+/// Says what the member is doing. A copy without a total size is still being prepared.
+fn action_text(copy: &CopyProgress, status: &ClusterStatusResponse) -> String {
     match copy.kind.as_str() {
         "full-backup" if copy.total_bytes == 0 => "prepares a full backup".to_owned(),
         "full-backup" => "takes a full backup".to_owned(),
@@ -36,18 +41,29 @@ fn action(copy: &CopyProgress, status: &ClusterStatusResponse) -> String {
         "read-back" => "reads a backup back".to_owned(),
         "snapshot" if copy.total_bytes == 0 => "prepares a snapshot for a client".to_owned(),
         "snapshot" => "sends a snapshot to a client".to_owned(),
-        "transfer" => {
-            let receiver = status.members.iter().find(|member| member.id == copy.receiver && !member.name.is_empty());
-            format!("sends its store to {}", receiver.map_or(format!("{:x}", copy.receiver), |to| to.name.clone()))
-        }
+        "transfer" => format!("sends its store to {}", member_name(status, copy.receiver)),
+        // A later build may know more kinds.
         _ => "makes a copy".to_owned(),
     }
 }
 
-fn progress(copy: &CopyProgress) -> String {
+/// Returns the name of a member, or its ID in hex if it has no name or is not listed.
+fn member_name(status: &ClusterStatusResponse, id: u64) -> String {
+    match status.members.iter().find(|member| member.id == id) {
+        Some(member) if !member.name.is_empty() => member.name.clone(),
+        Some(_) | None => format!("{id:x}"),
+    }
+}
+
+/// Says how far a copy is and how long it will take. Without a total size, says how long it has been running.
+fn progress_text(copy: &CopyProgress) -> String {
     if copy.total_bytes == 0 {
         return format!("for {}", time_text(copy.elapsed_ms / 1_000));
     }
-    let left = copy.left_ms.map(|left_ms| format!(", {}", left_text(Duration::from_millis(left_ms))));
-    format!("{} of {}{}", size_text(copy.done_bytes), size_text(copy.total_bytes), left.unwrap_or_default())
+
+    let mut text = format!("{} of {}", size_text(copy.done_bytes), size_text(copy.total_bytes));
+    if let Some(left_ms) = copy.left_ms {
+        text += &format!(", {}", left_text(Duration::from_millis(left_ms)));
+    }
+    text
 }

@@ -1,95 +1,127 @@
 //! Completes the commands in advice, so that they run where the operator has run `kuorum status`.
+//!
+//! Advice arrives as text, also from members of older releases, and has its commands in backticks.
 
-use kuorum_base::command::{self, PodName};
+use kuorum_base::command::{self, ClusterCall, PodName};
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::login::{Login, USER_VARIABLE};
 use kuorum_diagnosis::state_of;
 use kuorum_member::pod;
 use kuorum_proto::kuorum::v1::ClusterStatusResponse;
 
-/// The circumstances of this command.
+/// How and where the operator has run `kuorum status`.
 struct Caller<'a> {
     members: &'a ClusterEndpoints,
-    /// Reads a variable. An empty one counts as unset.
+    /// Reads an environment variable. An empty one counts as unset.
     variable: &'a dyn Fn(&str) -> Option<String>,
     /// Set if the command runs in the pod of a member. The operator's shell is then outside.
     pod: Option<PodName<'a>>,
 }
 
+/// Adds the operator's TLS flags and user to the commands in all problems. In a pod, wraps them in `kubectl exec`.
 pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndpoints) {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let name = variable(pod::NAME_VARIABLE).unwrap_or_default();
+    // This command runs in a member's pod if a member of the same StatefulSet reports a pod.
+    let pod_name = read_variable(pod::NAME_VARIABLE).unwrap_or_default();
     let mut states = status.members.iter().filter_map(state_of);
-    let sibling = states.find(|state| state.name == name || pod::are_siblings(&state.name, &name));
+    let sibling = states.find(|state| state.name == pod_name || pod::are_siblings(&state.name, &pod_name));
     let pod = sibling.and_then(|state| state.pod);
-    let caller = Caller { members, variable: &variable, pod: pod.as_ref().map(|pod| pod.named(&name)) };
+    let caller = Caller { members, variable: &read_variable, pod: pod.as_ref().map(|pod| pod.named(&pod_name)) };
 
     for problem in &mut status.problems {
-        for text in std::iter::once(&mut problem.advice).chain(&mut problem.steps) {
-            *text = Vec::from_iter(text.split('`').map(|part| caller.complete(part))).join("`");
+        problem.advice = caller.complete_all(&problem.advice);
+        for step in &mut problem.steps {
+            *step = caller.complete_all(step);
         }
     }
 }
 
-impl Caller<'_> {
-    /// Gives a command that calls the cluster the credentials that this one had. Any other text stays as it is.
-    fn complete(&self, part: &str) -> String {
-        let Some((command, endpoints)) = part.rsplit_once(" --endpoints=") else { return part.to_owned() };
-        let is_etcdctl = command.starts_with("etcdctl ");
-        // etcdctl refuses a flag whose variable is set too.
-        let is_taken = |flag: &str| {
-            let name = format!("ETCDCTL_{}", flag.replace('-', "_").to_uppercase());
-            is_etcdctl && (self.variable)(&name).is_some()
-        };
+fn read_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
 
-        let tls = &self.members.access.tls;
-        let calling = tls.when_calling.as_ref();
-        let files = [
-            ("cacert", tls.authorities.as_ref()),
-            ("cert", calling.map(|files| &files.certificate)),
-            ("key", calling.map(|files| &files.key)),
-        ];
-        let mut flags = String::new();
-        for (flag, path) in files {
-            let Some(path) = path.map(|path| path.to_string_lossy()) else { continue };
-            let pod_variable = self.pod.and_then(|_| (self.variable)(&format!("KUORUM_{}", flag.to_uppercase())));
-            let is_default = !is_etcdctl && pod_variable.as_deref() == Some(&path);
-            if !is_taken(flag) && !is_default {
-                flags += &format!(" {}", command::flag(flag, &path));
-            }
-        }
-        let user = self.user_flag(is_etcdctl).filter(|_| !is_taken("user"));
-        if let Some(user) = &user {
+impl Caller<'_> {
+    /// Completes each command that stands in backticks in a text.
+    fn complete_all(&self, text: &str) -> String {
+        let parts: Vec<_> = text.split('`').map(|part| self.complete(part)).collect();
+        parts.join("`")
+    }
+
+    /// Gives a command that calls the cluster the credentials that `kuorum status` had. Any other text stays as it is.
+    fn complete(&self, part: &str) -> String {
+        let Some(call) = ClusterCall::parse(part) else { return part.to_owned() };
+
+        let mut flags = self.tls_file_flags(&call);
+        if !self.is_set_by_variable(&call, "user")
+            && let Some(user) = self.user_flag(&call)
+        {
             flags += &format!(" {user}");
         }
-        if tls.believes_anyone && !is_taken("insecure-skip-tls-verify") {
+        if self.members.access.tls.believes_anyone && !self.is_set_by_variable(&call, "insecure-skip-tls-verify") {
             flags += " --insecure-skip-tls-verify=true";
         }
 
+        let asks_for_password = !call.is_etcdctl && matches!(self.members.login, Login::User { .. });
         match self.pod {
-            Some(pod) if !is_etcdctl && matches!(self.members.login, Login::User { .. }) => {
-                pod.exec_with_terminal(format!("{part}{flags}"))
-            }
+            Some(pod) if asks_for_password => pod.exec_with_terminal(format!("{part}{flags}")),
             Some(pod) => pod.exec(format!("{part}{flags}")),
-            // The variable may name another cluster.
-            None if is_taken("endpoints") => format!("ETCDCTL_ENDPOINTS={endpoints} {command}{flags}"),
+            // The variable may name another cluster, so the command overrides it.
+            None if self.is_set_by_variable(&call, "endpoints") => {
+                format!("ETCDCTL_ENDPOINTS={} {}{flags}", call.endpoints, call.command)
+            }
             None => format!("{part}{flags}"),
         }
     }
 
-    /// The flag that names the user. It never has the password: the command asks for that, or the shell inserts it.
-    fn user_flag(&self, is_etcdctl: bool) -> Option<String> {
-        let name = match &self.members.login {
-            Login::Anonymous => return (!is_etcdctl).then(|| "--user=".to_owned()),
-            Login::Variable if !is_etcdctl || (self.variable)(USER_VARIABLE).is_none() => return None,
-            Login::Variable => None,
-            Login::User { name, .. } => Some(name),
+    /// Returns true if the call is to etcdctl, and the variable for this flag is set. etcdctl then refuses the flag.
+    fn is_set_by_variable(&self, call: &ClusterCall<'_>, flag: &str) -> bool {
+        let name = format!("ETCDCTL_{}", flag.replace('-', "_").to_uppercase());
+        call.is_etcdctl && (self.variable)(&name).is_some()
+    }
+
+    /// Returns those of `--cacert`, `--cert` and `--key` that the call needs, each after a space.
+    fn tls_file_flags(&self, call: &ClusterCall<'_>) -> String {
+        let tls = &self.members.access.tls;
+        let client_files = tls.when_calling.as_ref();
+        let files = [
+            ("cacert", tls.authorities.as_ref()),
+            ("cert", client_files.map(|files| &files.certificate)),
+            ("key", client_files.map(|files| &files.key)),
+        ];
+
+        let mut flags = String::new();
+        for (flag, path) in files {
+            let Some(path) = path else { continue };
+            let path = path.to_string_lossy();
+
+            // A pod sets these variables for every `kuorum` command in it.
+            let kuorum_default = (self.variable)(&format!("KUORUM_{}", flag.to_uppercase()));
+            let is_pod_default = self.pod.is_some() && !call.is_etcdctl && kuorum_default.as_deref() == Some(&path);
+            if !is_pod_default && !self.is_set_by_variable(call, flag) {
+                flags += &format!(" {}", command::flag(flag, &path));
+            }
+        }
+        flags
+    }
+
+    /// Returns the flag that names the user, or `None` if the call needs none. The flag never has the password: the
+    /// command asks for that, or the shell inserts it.
+    fn user_flag(&self, call: &ClusterCall<'_>) -> Option<String> {
+        let flag = match &self.members.login {
+            Login::Anonymous if call.is_etcdctl => return None,
+            // The empty flag keeps `kuorum` from reading the variable.
+            Login::Anonymous => return Some("--user=".to_owned()),
+            // `kuorum` reads the variable by itself.
+            Login::Variable if !call.is_etcdctl || (self.variable)(USER_VARIABLE).is_none() => return None,
+            Login::Variable => format!("--user=\"${USER_VARIABLE}\""),
+            Login::User { name, .. } => command::flag("user", name),
         };
-        // etcdctl needs stty to ask, which the image lacks. The operator's shell may lack the variable, and says so.
-        if is_etcdctl && self.pod.is_some() {
+
+        // etcdctl needs stty to ask for a password, and the image has none. So the operator's shell must insert the
+        // variable, and complains if that is not set.
+        if call.is_etcdctl && self.pod.is_some() {
             return Some(format!("--user=\"${{{USER_VARIABLE}:?set it to NAME:PASSWORD}}\""));
         }
-        Some(name.map_or_else(|| format!("--user=\"${USER_VARIABLE}\""), |name| command::flag("user", name)))
+        Some(flag)
     }
 }
 

@@ -1,8 +1,12 @@
 //! Gets the status from the endpoint that knows best. A member that is cut off sees a lost quorum where there is none.
 //!
 //! The members' own states complete it. They are all there is if no endpoint serves the status.
+//!
+//! A *view* is the status as one endpoint serves it. A *probe* asks an endpoint for its state, which needs neither a
+//! quorum nor a login.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
@@ -12,7 +16,7 @@ use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
-use kuorum_diagnosis::{assess_states, commits_writes, reassess, split_brain_with};
+use kuorum_diagnosis::{ProblemCode, assess_states, commits_writes, problem, reassess, split_brain_with};
 use kuorum_member::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
@@ -30,14 +34,15 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Survey {
     pub(super) status: ClusterStatusResponse,
-    /// Why other endpoints could not confirm that no write commits.
+    /// The failures of the other endpoints, if the status says that no write commits. They might have a quorum.
     pub(super) unknown: Vec<String>,
 }
 
+/// The status as one endpoint serves it.
 struct View {
     url: String,
     status: ClusterStatusResponse,
-    /// The client URLs of the members that it does not reach.
+    /// The client URLs of the members that this endpoint does not reach.
     unreached: Vec<String>,
 }
 
@@ -51,85 +56,99 @@ impl Candidate for View {
     }
 }
 
+/// Asks the endpoints, and returns the best status that their answers give. Fails if no endpoint gives a status and the
+/// members' states do not show a lost quorum either.
 pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
-    let (mut finish, mut probes) =
-        join(views(members, &members.endpoints), probe::ask_all(members, &members.endpoints)).await;
+    let (mut views, mut probes) =
+        join(gather_views(members, &members.endpoints), probe::ask_all(members, &members.endpoints)).await;
     probes.extend(probe::ask_unlisted_pods(members, &probes).await);
-    if !finish.answers.iter().any(View::is_good) {
+
+    if !views.answers.iter().any(View::is_good) {
         // Members may have begun to wait, or to serve, in the meantime.
-        let answered =
-            Vec::from_iter(probes.iter().filter(|probe| probe.state().is_some()).map(|probe| probe.url.clone()));
-        let (again, unnamed) = join(probe::ask_all(members, &answered), probe::ask_unnamed(members, &probes)).await;
-        probes = again.into_iter().chain(unnamed).collect();
-        let is_running = |probe: &&Probe| probe.state().is_some_and(|state| state.phase == Phase::Running);
-        let running = Vec::from_iter(probes.iter().filter(is_running).map(|probe| probe.url.clone()));
-        if finish.answers.is_empty() && !running.is_empty() {
-            finish = views(members, &running).await;
+        probes = probe_again(members, &probes).await;
+
+        let running_urls: Vec<_> =
+            probes.iter().filter(|probe| is_running(probe)).map(|probe| probe.url.clone()).collect();
+        if views.answers.is_empty() && !running_urls.is_empty() {
+            views = gather_views(members, &running_urls).await;
         }
     }
-    let mut survey = conclude(finish, &probes)?;
+
+    let mut survey = conclude(views, &probes)?;
     let status = &mut survey.status;
-    if status.member_id != 0
-        && status.problems.iter().all(|problem| problem.code != "split-brain")
-        && let Some(problem) = split_brain(members, status).await
+
+    let is_served = status.member_id != 0;
+    let has_split_brain = status.problems.iter().any(|found| ProblemCode::of(found) == Some(ProblemCode::SplitBrain));
+    if is_served
+        && !has_split_brain
+        && let Some(split_brain) = find_split_brain(members, status).await
     {
-        status.health = problem.severity;
-        status.problems.insert(0, problem);
+        status.health = split_brain.severity;
+        status.problems.insert(0, split_brain);
     }
+
     printed_commands::complete(status, members);
     Ok(survey)
 }
 
-/// Completes the best view with the members' states.
-fn conclude(mut finish: Finish<View>, probes: &[Probe]) -> Result<Survey> {
-    let told = probe::states(probes);
-    let mut unknown = finish.failures.clone();
-    let waits =
-        |failure: &String| probes.iter().any(|probe| probe.state().is_some() && *failure == waiting_text(&probe.url));
-    unknown.retain(|failure| !waits(failure));
-    finish
-        .answers
-        .sort_by_key(|view| std::cmp::Reverse(view.status.members.iter().filter(|member| member.is_reachable).count()));
-    let lacks_quorum = !told.is_empty() && told.iter().all(|state| state.phase != Phase::Running);
-    if lacks_quorum && finish.answers.iter().all(|view| view.status.members.is_empty()) {
-        unknown.extend(finish.answers.into_iter().flat_map(|view| view.status.problems).map(|problem| problem.text));
-        return Ok(Survey { status: assess_states(&told, unix_ms()), unknown });
+/// Probes the endpoints that gave a state once more, and also the members that those list but the operator did not
+/// name.
+async fn probe_again(members: &ClusterEndpoints, earlier: &[Probe]) -> Vec<Probe> {
+    let answered = earlier.iter().filter(|probe| probe.state().is_some());
+    let urls: Vec<_> = answered.map(|probe| probe.url.clone()).collect();
+
+    let (mut probes, unnamed) = join(probe::ask_all(members, &urls), probe::ask_unnamed(members, earlier)).await;
+    probes.extend(unnamed);
+    probes
+}
+
+fn is_running(probe: &Probe) -> bool {
+    probe.state().is_some_and(|state| state.phase == Phase::Running)
+}
+
+/// Completes the view that reaches the most members with the members' states. Without a usable view, builds the status
+/// from the states alone if they show a lost quorum, and otherwise fails with the errors of all endpoints.
+fn conclude(mut views: Finish<View>, probes: &[Probe]) -> Result<Survey> {
+    let states = probe::states(probes);
+
+    // A member that waits has given its state, so nothing about it is unknown.
+    let mut unknown = views.failures.clone();
+    for probe in probes {
+        if probe.state().is_some() {
+            let waiting = waiting_failure(&probe.url);
+            unknown.retain(|failure| *failure != waiting);
+        }
     }
-    let View { url, mut status, .. } = finish.first()?;
+
+    views.answers.sort_by_key(|view| Reverse(view.status.members.iter().filter(|member| member.is_reachable).count()));
+
+    // A view has no members if the caller could not log in.
+    let has_usable_view = views.answers.iter().any(|view| !view.status.members.is_empty());
+    let is_quorum_lost = !states.is_empty() && states.iter().all(|state| state.phase != Phase::Running);
+    if is_quorum_lost && !has_usable_view {
+        for view in views.answers {
+            unknown.extend(view.status.problems.into_iter().map(|login_failure| login_failure.text));
+        }
+        return Ok(Survey { status: assess_states(&states, unix_ms()), unknown });
+    }
+
+    let View { url, mut status, .. } = views.first()?;
     if !status.members.is_empty() {
-        reassess(&mut status, &url, &told);
+        reassess(&mut status, &url, &states);
     }
     Ok(Survey { status, unknown })
 }
 
-async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
-    let cluster_id = Cell::new(0);
-    let has_answer = Cell::new(false);
-    let attempt = async |url: &str| {
-        let status = tokio::select! {
-            status = ask(members, url) => status,
-            reason = until_hopeless(members, url, &has_answer) => return Err(reason),
-        };
-        if status.is_err()
-            && let Answer::TlsFailed(reason) = probe::ask_one(members, url).await
-        {
-            bail!(reason);
-        }
-        let status = status?;
-        has_answer.set(true);
-        if urls.iter().any(|endpoint| endpoint == url) && cluster_id.get() == 0 {
-            cluster_id.set(status.cluster_id);
-        }
-        ensure!([0, cluster_id.get()].contains(&status.cluster_id), "{url} belongs to another cluster");
-        let unreached = status.members.iter().filter(|member| !member.is_reachable);
-        let unreached = unreached.flat_map(|member| members.usable(&member.client_urls)).collect();
-        Ok(View { url: url.to_owned(), status, unreached })
-    };
-    let mut racing = std::pin::pin!(race(urls, attempt));
-    if let Ok(finish) = tokio::time::timeout(SILENCE_MAX, &mut racing).await {
-        return finish;
+/// Asks these URLs for the status, until one says that writes commit. The members that an answer does not reach are
+/// asked too.
+async fn gather_views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
+    let gathering = Gathering { members, urls, cluster_id: Cell::new(0), has_answer: Cell::new(false) };
+    let mut racing = std::pin::pin!(race(urls, async |url: &str| gathering.view_of(url).await));
+    if let Ok(views) = tokio::time::timeout(SILENCE_MAX, &mut racing).await {
+        return views;
     }
-    if !has_answer.get() {
+
+    if !gathering.has_answer.get() {
         output::say(
             "no answer yet: a member may be paused or cut off, or run an older build that has had no quorum since its \
              start",
@@ -138,46 +157,103 @@ async fn views(members: &ClusterEndpoints, urls: &[String]) -> Finish<View> {
     racing.await
 }
 
-/// Resolves if an endpoint will not serve the status soon. `has_answer` says whether any endpoint has answered
-/// anything.
-async fn until_hopeless(members: &ClusterEndpoints, url: &str, has_answer: &Cell<bool>) -> anyhow::Error {
-    loop {
-        sleep(START_GRACE).await;
-        match probe::ask_one(members, url).await {
-            Answer::Waits(_) => {
-                has_answer.set(true);
-                return anyhow!(waiting_text(url));
+/// The state that the concurrent requests for the status share.
+struct Gathering<'a> {
+    members: &'a ClusterEndpoints,
+    /// The URLs that are asked first.
+    urls: &'a [String],
+    /// The cluster ID in the first answer from one of `urls`, or 0 until then.
+    cluster_id: Cell<u64>,
+    /// Set once any endpoint has answered anything.
+    has_answer: Cell<bool>,
+}
+
+impl Gathering<'_> {
+    /// Gets the view of one endpoint. Fails if the endpoint does not serve it soon, or belongs to another cluster.
+    async fn view_of(&self, url: &str) -> Result<View> {
+        let answer = tokio::select! {
+            answer = ask_status(self.members, url) => answer,
+            reason = self.wait_until_hopeless(url) => return Err(reason),
+        };
+        // A probe explains a TLS failure better than the gRPC error does.
+        if answer.is_err()
+            && let Answer::TlsFailed(reason) = probe::ask_one(self.members, url).await
+        {
+            bail!(reason);
+        }
+        let status = answer?;
+        self.has_answer.set(true);
+
+        let is_named = self.urls.iter().any(|named| named == url);
+        if is_named && self.cluster_id.get() == 0 {
+            self.cluster_id.set(status.cluster_id);
+        }
+        // An answer without a login has the cluster ID 0.
+        let is_same_cluster = status.cluster_id == 0 || status.cluster_id == self.cluster_id.get();
+        ensure!(is_same_cluster, "{url} belongs to another cluster");
+
+        let mut unreached = Vec::new();
+        for member in &status.members {
+            if !member.is_reachable {
+                unreached.extend(self.members.usable(&member.client_urls));
             }
-            // A member that waits holds every other connection before its handshake.
-            Answer::TlsFailed(reason) => return anyhow!(reason),
-            Answer::Silent if has_answer.get() => return anyhow!("{url} did not answer in time"),
-            Answer::Serves(_) => has_answer.set(true),
-            Answer::Silent | Answer::Failed => {}
+        }
+        Ok(View { url: url.to_owned(), status, unreached })
+    }
+
+    /// Probes an endpoint until it is clear that it will not serve the status soon, and then returns the reason.
+    async fn wait_until_hopeless(&self, url: &str) -> anyhow::Error {
+        loop {
+            sleep(START_GRACE).await;
+            match probe::ask_one(self.members, url).await {
+                Answer::Waits(_) => {
+                    self.has_answer.set(true);
+                    return anyhow!(waiting_failure(url));
+                }
+                // A member that waits holds every other connection before its handshake.
+                Answer::TlsFailed(reason) => return anyhow!(reason),
+                Answer::Silent if self.has_answer.get() => return anyhow!("{url} did not answer in time"),
+                Answer::Serves(_) => self.has_answer.set(true),
+                Answer::Silent | Answer::Failed => {}
+            }
         }
     }
 }
 
-fn waiting_text(url: &str) -> String {
+/// Returns the failure of an endpoint whose member waits. [`conclude`] builds it again to leave it out.
+fn waiting_failure(url: &str) -> String {
     format!("{url} waits, and serves no client yet")
 }
 
-/// Finds a named endpoint that serves under this cluster's ID, but is no member. That needs no state, which older
-/// builds lack.
-async fn split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse) -> Option<Problem> {
-    let is_listed = |url: &String| status.members.iter().any(|member| member.client_urls.contains(url));
-    let unlisted = members.endpoints.iter().filter(|url| members.endpoints.len() > 1 && !is_listed(url));
-    let views = unlisted.map(async |url| {
-        let other = tokio::time::timeout(UNLISTED_TIMEOUT, ask(members, url)).await.ok()?.ok()?;
-        split_brain_with(status, url, &other)
-    });
-    join_all(views).await.into_iter().flatten().next()
+/// Returns a split brain if a named endpoint serves under this cluster's ID, but is not a member. This check needs no
+/// member's state, which older builds do not report.
+async fn find_split_brain(members: &ClusterEndpoints, status: &ClusterStatusResponse) -> Option<Problem> {
+    // A single endpoint has served this very status.
+    if members.endpoints.len() <= 1 {
+        return None;
+    }
+
+    let mut checks = Vec::new();
+    for url in &members.endpoints {
+        let is_listed = status.members.iter().any(|member| member.client_urls.contains(url));
+        if !is_listed {
+            checks.push(async move {
+                let other = tokio::time::timeout(UNLISTED_TIMEOUT, ask_status(members, url)).await.ok()?.ok()?;
+                split_brain_with(status, url, &other)
+            });
+        }
+    }
+    join_all(checks).await.into_iter().flatten().next()
 }
 
-async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusResponse> {
+/// Asks one endpoint for the status. If a lost quorum prevents the login, returns a status with only that problem.
+async fn ask_status(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusResponse> {
     let connection = match MemberConnection::to(members, url).await {
-        Err(error) if error.is::<NoLogin>() => return Ok(without_login(error.to_string())),
-        connected => connected?,
+        Ok(connection) => connection,
+        Err(error) if error.is::<NoLogin>() => return Ok(status_without_login(error.to_string())),
+        Err(error) => return Err(error),
     };
+
     let request = ClusterStatusRequest { with_events: true, endpoint: url.to_owned(), ..Default::default() };
     match connection.in_time(MonitorClient::new(connection.service.clone()).status(request)).await? {
         Ok(response) => Ok(response.into_inner()),
@@ -188,13 +264,11 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Result<ClusterStatusRespo
     }
 }
 
-/// All that a member without a quorum tells a caller who can't log in.
-fn without_login(text: String) -> ClusterStatusResponse {
+/// Returns the status for a caller who can't log in because the member has no quorum. `text` is the login's error.
+fn status_without_login(text: String) -> ClusterStatusResponse {
     let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, \
         and check the network and the disks; the metric kuorum_problem names the cause, and root's client certificate \
         needs no login";
-    let severity = Severity::Critical.into();
-    let code = "no-quorum".to_owned();
-    let problem = Problem { severity, code, member: String::new(), text, advice: advice.to_owned(), steps: Vec::new() };
-    ClusterStatusResponse { health: severity, problems: vec![problem], ..Default::default() }
+    let no_quorum = problem(Severity::Critical, ProblemCode::NoQuorum, text, advice);
+    ClusterStatusResponse { health: no_quorum.severity, problems: vec![no_quorum], ..Default::default() }
 }

@@ -82,7 +82,6 @@ fn immediate(response: Response<ReplyBody>) -> ResponseFuture {
     Box::pin(std::future::ready(response))
 }
 
-#[expect(clippy::too_many_lines, reason = "a table with a line for each method")]
 fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
     match call.method {
         Method::Range => unary(call, messages, kv::range),

@@ -77,7 +77,6 @@ const SLOW_POLICY: &str = "kuorum: slow policies were not called; send the reque
 const STALE_READS: &str = "kuorum: keys that policies read changed during the admission check; send it again";
 
 /// Code and text of the refusals that carry no values. `None` for those that do.
-#[expect(clippy::too_many_lines, reason = "a table with a line for each refusal")]
 fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
     Some(match refusal {
         Refusal::EmptyKey => (Code::InvalidArgument, "etcdserver: key is not provided"),

@@ -8,6 +8,9 @@
 //! <data-dir>/member/...            the files of `Marker`
 //! ```
 //!
+//! A *marker* is a small file that records one fact for the next start. A *pin* is an open handle of a directory. A
+//! path that leads through a pin reaches the same directory even after a rename or a mount.
+//!
 //! Only `removal` deletes anything. `tests/suites/tidy` enforces that. `pinning` keeps all I/O in the directories
 //! that the member has opened.
 
@@ -41,10 +44,12 @@ use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{Level, MemberId, MemberIdentity};
 use kuorum_store::storage;
 use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
+use serde::de::DeserializeOwned;
 
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;
 pub use self::set_aside::{CopyRecord, SetAside};
+pub(crate) use self::wal_location::end_of;
 use crate::error::{FileError, at};
 use crate::plan::DirNames;
 
@@ -55,8 +60,9 @@ const LOCK_POLL: Duration = Duration::from_millis(20);
 pub(crate) const LOCK: &str = "lock";
 /// etcd's directory for its database. Kuorum has a text file of this name, which keeps etcd from starting on its WAL.
 pub(crate) const SNAP: &str = "snap";
-/// The directories of compiled plugins, and of backups in progress.
+/// The directory of compiled plugins.
 pub const PLUGINS: &str = "plugins";
+/// The directory of backups in progress.
 pub const BACKUP: &str = "backup";
 /// The backups that a restore has downloaded from a plugin. A leftover one is discarded.
 pub(crate) const DOWNLOAD: &str = "download";
@@ -66,6 +72,7 @@ pub const EVENTS: &str = "events";
 pub const LOGINS: &str = "logins";
 /// The prefix of the directories with etcd's former files.
 pub(crate) const ETCD_FILES: &str = "before-takeover";
+/// The directory of self-signed certificates, next to `member`.
 const SELF_SIGNED: &str = "fixtures";
 /// The content of the file `snap`.
 const NO_DATABASE: &str = "This data directory is Kuorum's. It has no file snap/db, and etcd can't start on it.\n\
@@ -85,14 +92,16 @@ pub struct MemberDir {
 pub(crate) struct Listing(Vec<(OsString, u64)>);
 
 impl MemberDir {
+    /// Returns the directories that `--data-dir` and `--wal-dir` name.
     pub fn of(config: &Config) -> Self {
         Self { wal_dir: pinned::resolve(&config.member.wal_dir()), ..Self::within(&config.member.data_dir) }
     }
 
-    /// The directory of a member without `--wal-dir`.
+    /// Returns the directories of a member that has no `--wal-dir`.
     pub fn within(data_dir: &Path) -> Self {
         let path = data_dir.join(MEMBER);
-        Self { data_dir: data_dir.to_owned(), wal_dir: pinned::resolve(&path.join(WAL)), path: pinned::resolve(&path) }
+        let wal_dir = pinned::resolve(&path.join(WAL));
+        Self { data_dir: data_dir.to_owned(), path: pinned::resolve(&path), wal_dir }
     }
 
     pub fn data_dir(&self) -> &Path {
@@ -107,16 +116,20 @@ impl MemberDir {
         &self.wal_dir
     }
 
-    /// The value of `--wal-dir`, unless the WAL is in its default place.
+    /// Returns the value of `--wal-dir`, or `None` if the WAL is in its default place.
     pub fn wal_dir_flag(&self) -> Option<PathBuf> {
-        Some(pinned::name_of(&self.wal_dir)).filter(|name| *name != pinned::name_of(&self.path).join(WAL))
+        let wal_dir = pinned::name_of(&self.wal_dir);
+        let default_wal_dir = pinned::name_of(&self.path).join(WAL);
+        if wal_dir == default_wal_dir { None } else { Some(wal_dir) }
     }
 
+    /// Returns this member's paths as text, for use in messages.
     pub fn names(&self) -> DirNames {
         let wal_dir = self.wal_dir_flag().map(|dir| dir.display().to_string());
         DirNames { data_dir: self.data_dir.display().to_string(), wal_dir, force_flag_file: self.force_flag_file() }
     }
 
+    /// Creates the data directory and `member`, unless they exist.
     pub fn make(&self) -> Result<()> {
         make_dir(&pinned::resolve(&self.data_dir))?;
         make_dir(&self.path)
@@ -130,7 +143,7 @@ impl MemberDir {
         self.marker_path(marker).exists()
     }
 
-    /// Reads a marker as text. Bytes that are no UTF-8 are replaced.
+    /// Reads a marker as text, or returns `None` if it is missing. Bytes that are not UTF-8 are replaced.
     pub fn read(&self, marker: Marker) -> Result<Option<String>, FileError> {
         let path = self.marker_path(marker);
         match fs::read(&path) {
@@ -138,6 +151,12 @@ impl MemberDir {
             Err(error) if is_missing(&error) => Ok(None),
             Err(error) => Err(at(&path)(error)),
         }
+    }
+
+    /// Reads a marker that holds JSON. Returns `None` if it is missing, and an error if it is unreadable or corrupt.
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, marker: Marker) -> Result<Option<T>> {
+        let Some(json) = self.read(marker)? else { return Ok(None) };
+        Ok(Some(serde_json::from_str(&json)?))
     }
 
     /// Writes a marker atomically and durably.
@@ -152,7 +171,8 @@ impl MemberDir {
         }
     }
 
-    /// Records a conflict for the next start. If that fails, the conflict is found again.
+    /// Records for the next start that the Raft log conflicts with the leader's. If that fails, the conflict is found
+    /// again.
     pub fn mark_conflict(&self, conflict: LogConflict) {
         let text = match conflict {
             LogConflict::LostEntries => String::new(),
@@ -163,22 +183,32 @@ impl MemberDir {
         }
     }
 
+    /// Returns the conflict that [`Self::mark_conflict`] has recorded, if any.
     pub(crate) fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
-        let leader = |text: String| u64::from_str_radix(&text, 16).map(MemberId);
-        Ok(self.read(Marker::Conflict)?.map(|text| leader(text).map_or(LogConflict::LostEntries, LogConflict::Fork)))
+        let Some(text) = self.read(Marker::Conflict)? else { return Ok(None) };
+
+        // The marker of a fork holds the leader's id. The marker of lost entries is empty.
+        let conflict = match u64::from_str_radix(&text, 16) {
+            Ok(leader) => LogConflict::Fork(MemberId(leader)),
+            Err(_) => LogConflict::LostEntries,
+        };
+        Ok(Some(conflict))
     }
 
-    /// Keeps etcd from starting on this directory, where it would write to the WAL. Best effort: the disk may be full.
+    /// Keeps etcd from starting on this directory, where it would write to the WAL. It creates a file where etcd needs
+    /// its directory `snap`. Best effort: the disk may be full.
     pub(crate) fn guard_against_etcd(&self) {
-        File::create_new(self.path.join(SNAP)).and_then(|mut file| file.write_all(NO_DATABASE.as_bytes())).ok();
+        if let Ok(mut file) = File::create_new(self.path.join(SNAP)) {
+            file.write_all(NO_DATABASE.as_bytes()).ok();
+        }
     }
 
-    /// Whether it has a WAL of Kuorum or etcd.
+    /// Returns whether this member's WAL directory contains a WAL of Kuorum or etcd.
     pub fn has_wal(&self) -> Result<bool, FileError> {
         has_wal(&self.wal_dir)
     }
 
-    /// The names of all stores, in use or not.
+    /// Returns the names of all stores, in use or not.
     pub fn stores(&self) -> Result<Vec<String>, FileError> {
         Ok(names(&self.path)?.into_iter().filter(|name| current::is_store(name)).collect())
     }
@@ -187,59 +217,84 @@ impl MemberDir {
         Ok(!self.stores()?.is_empty())
     }
 
-    /// Whether this store has any file.
+    /// Returns whether the store with this name has any file.
     pub(crate) fn has_store(&self, name: &str) -> Result<bool, FileError> {
         let path = self.path.join(name);
         Ok(path.is_file() || storage::has_entries(&path).map_err(at(&path))?)
     }
 
-    /// `None` if it is missing, in use or corrupt.
+    /// Reads the WAL without changing it. Returns `None` if the WAL is missing, in use or corrupt.
     pub(crate) fn read_wal(&self) -> Option<Recovered> {
-        self.wal_dir.is_dir().then(|| Log::read(&FileDisk::open(&self.wal_dir).ok()?).ok())?
+        if !self.wal_dir.is_dir() {
+            return None;
+        }
+        let disk = FileDisk::open(&self.wal_dir).ok()?;
+        Log::read(&disk).ok()
     }
 
-    /// Takes the lock. Refuses a directory whose feature level this build does not know.
+    /// Locks the data directory until the returned file is dropped. Waits up to `timeout` for another process to
+    /// release it. Refuses a directory whose feature level this build does not know.
     pub fn lock(&self, timeout: Duration) -> Result<File> {
         let path = &self.path.join(LOCK);
+        let shown = path.display();
+
+        // Above feature level 0, `lock` is a directory, which can only be opened for reading.
         let is_fence = fence::read(path)? > Level(0) || path.is_dir();
-        let file = if is_fence { File::open(path) } else { File::create(path) };
-        let file =
-            file.map_err(|error| anyhow!("{}: not writable ({error}); use another --data-dir", path.display()))?;
+        let opened = if is_fence { File::open(path) } else { File::create(path) };
+        let file = opened.map_err(|error| anyhow!("{shown}: not writable ({error}); use another --data-dir"))?;
+
         match retry_lock(timeout, || file.try_lock()) {
             Ok(()) => Ok(file),
             Err(TryLockError::WouldBlock) => {
-                bail!(
-                    "{}: another process serves this data directory; stop it or use another --data-dir",
-                    path.display()
-                )
+                bail!("{shown}: another process serves this data directory; stop it or use another --data-dir")
             }
-            Err(TryLockError::Error(error)) => bail!("{}: can't be locked ({error})", path.display()),
+            Err(TryLockError::Error(error)) => {
+                bail!("{shown}: can't be locked ({error}); put --data-dir on a file system that supports file locks")
+            }
         }
     }
 
+    /// Makes the entries of the directory `member` durable.
     pub fn sync(&self) -> Result<(), FileError> {
         sync_dir(&self.path)
     }
 
+    /// Returns the current names and inodes in `member` and in the WAL directory. Leaves out what can't be read.
     pub(crate) fn listing(&self) -> Listing {
-        let entries = [&self.path, &self.wal_dir].into_iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten());
-        let mut listing: Vec<_> = entries.flatten().map(|entry| (entry.file_name(), entry.ino())).collect();
+        let mut listing = Vec::new();
+        for dir in [&self.path, &self.wal_dir] {
+            let Ok(entries) = fs::read_dir(dir) else { continue };
+            for entry in entries.flatten() {
+                listing.push((entry.file_name(), entry.ino()));
+            }
+        }
+
         listing.sort();
         Listing(listing)
     }
 
-    /// Logs a warning for each unknown file, and leaves it alone.
+    /// Logs a warning for each unknown file in the data directory and in `member`, and leaves the file alone.
     pub(crate) fn warn_of_unknown_files(&self) -> Result<(), FileError> {
-        let outer = names(&self.data_dir)?.into_iter().filter(|name| ![MEMBER, SELF_SIGNED].contains(&name.as_str()));
-        let inner = names(&self.path)?.into_iter().filter(|name| !is_known(name));
-        for path in outer.map(|name| self.data_dir.join(name)).chain(inner.map(|name| self.path.join(name))) {
+        let mut unknown = Vec::new();
+        for name in names(&self.data_dir)? {
+            if name != MEMBER && name != SELF_SIGNED {
+                unknown.push(self.data_dir.join(name));
+            }
+        }
+        for name in names(&self.path)? {
+            if !is_known(&name) {
+                unknown.push(self.path.join(name));
+            }
+        }
+
+        for path in unknown {
             warn!("found a file that is not part of the data directory; it is left alone", path = path);
         }
         Ok(())
     }
 }
 
-/// Whether an entry of `member` belongs there.
+/// Returns whether Kuorum itself creates an entry with this name in `member`.
 fn is_known(name: &str) -> bool {
     let stem = name.strip_suffix(".tmp").unwrap_or(name);
     [LOCK, fence::TEMPORARY, WAL, STORE_TEMPORARY, PLUGINS, BACKUP, SNAP].contains(&name)
@@ -249,12 +304,12 @@ fn is_known(name: &str) -> bool {
         || is_known_beside_wal(name)
 }
 
-/// Whether an entry that is no part of the WAL belongs in its directory.
+/// Returns whether Kuorum itself creates an entry with this name in the WAL directory, apart from the WAL's files.
 pub(crate) fn is_known_beside_wal(name: &str) -> bool {
     name == ballast::FILE || name.starts_with(ETCD_FILES) || name.starts_with(set_aside::PREFIX)
 }
 
-/// Whether the directory contains a WAL of Kuorum or etcd.
+/// Returns whether the directory contains a WAL of Kuorum or etcd.
 pub fn has_wal(wal_dir: &Path) -> Result<bool, FileError> {
     if !wal_dir.is_dir() {
         return Ok(false);
@@ -263,20 +318,22 @@ pub fn has_wal(wal_dir: &Path) -> Result<bool, FileError> {
     Log::exists(&disk).map_err(|error| at(wal_dir)(io::Error::other(error)))
 }
 
-/// The metadata of a new WAL, with a random id for its data directory.
+/// Returns the metadata for a new WAL, with a random id for its data directory. The id is never 0, which means none.
 pub fn new_wal_metadata(MemberIdentity { cluster_id, member_id }: MemberIdentity) -> Metadata {
     Metadata { node_id: member_id.0, cluster_id: cluster_id.0, data_dir: rand::random::<u64>().max(1) }
 }
 
+/// Creates a private directory and its parents, unless it exists. The error says what the operator can do.
 pub fn make_dir(path: &Path) -> Result<()> {
     let Err(error) = create_private(path) else { return Ok(()) };
+
     if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotADirectory) {
         bail!("{}: a file stands where a directory is needed; move it or use another --data-dir", path.display());
     }
     bail!("{}: can't make the directory ({error}); make it writable or use another --data-dir", path.display())
 }
 
-/// Mode 0700, as in etcd. The files hold every secret that clients store.
+/// Creates a directory and its parents with mode 0700, as etcd does. The files hold every secret that clients store.
 fn create_private(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
@@ -293,23 +350,38 @@ pub(crate) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLoc
     }
 }
 
-/// Whether a rename between the directories would cross file systems.
+/// Returns whether a rename between the directories would cross file systems.
 pub(crate) fn crosses_file_systems(one: &Path, other: &Path) -> bool {
-    let device = |dir: &Path| fs::metadata(dir).map(|dir| dir.dev()).ok();
     // Renaming a missing file detects two mounts of one device: Linux compares the mounts before it looks up the name.
-    let tried = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
-    tried.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
-        || device(one).zip(device(other)).is_some_and(|(one, other)| one != other)
+    let renamed = fs::rename(one.join(".no-such-file"), other.join(".no-such-file"));
+    if renamed.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices) {
+        return true;
+    }
+
+    match (fs::metadata(one), fs::metadata(other)) {
+        (Ok(one), Ok(other)) => one.dev() != other.dev(),
+        _ => false,
+    }
 }
 
-/// The sorted names in a directory. A missing directory has none.
+/// Returns the first path `PREFIX1`, `PREFIX2`, … in `dir` that does not exist.
+pub(crate) fn first_unused_path(dir: &Path, prefix: &str) -> PathBuf {
+    let mut paths = (1..=u32::MAX).map(|number| dir.join(format!("{prefix}{number}")));
+    paths.find(|path| !path.exists()).expect("a directory has fewer than 2^32 entries")
+}
+
+/// Returns the sorted names in a directory. A missing directory has none.
 pub(crate) fn names(dir: &Path) -> Result<Vec<String>, FileError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if is_missing(&error) => return Ok(Vec::new()),
         entries => entries.map_err(at(dir))?,
     };
-    let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let mut names = names.collect::<io::Result<Vec<_>>>().map_err(at(dir))?;
+
+    let mut names = Vec::new();
+    for entry in entries {
+        let name = entry.map_err(at(dir))?.file_name();
+        names.push(name.to_string_lossy().into_owned());
+    }
     names.sort();
     Ok(names)
 }
@@ -318,10 +390,11 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
+/// Replaces a file's content atomically and durably. On a full disk it frees the ballast file and tries again.
 fn replace_file(path: &Path, content: &[u8]) -> Result<(), FileError> {
     let temporary = path.with_added_extension("tmp");
     ballast::retry_if_full(files::is_no_space, || files::replace(path, &temporary, content, true)).map_err(at(path))?;
-    sync_dir(path.parent().expect("it is a name in a directory"))
+    sync_dir(path.parent().expect("the path of a file has a parent"))
 }
 
 fn sync_dir(dir: &Path) -> Result<(), FileError> {

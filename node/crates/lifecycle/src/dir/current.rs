@@ -1,7 +1,7 @@
 //! Tracks which store in the data directory is in use.
 //!
 //! A member's first store is `store`. A received Raft snapshot becomes a second store next to it. The file `current`
-//! then names that store and its snapshot index. The WAL records the snapshot a moment later; after a crash in between,
+//! then names that store and its snapshot index. The WAL records the snapshot shortly after; after a crash in between,
 //! the next start does so. A start removes the other stores, once it has found that the named one fits the WAL. The
 //! file may be stale.
 
@@ -17,6 +17,10 @@ use serde::{Deserialize, Serialize};
 use super::{Marker, MemberDir};
 use crate::error::{CorruptionError, FileError};
 
+/// The name of the checksum's field in the file.
+const CHECKSUM_FIELD: &str = "crc32c";
+
+/// The content of the file `current`: a store, and the Raft snapshot that it was made from.
 #[derive(Serialize, Deserialize)]
 struct CurrentFile {
     store: String,
@@ -38,15 +42,23 @@ impl CurrentFile {
         crc32c::crc32c(format!("{store} {index} {term} {voters:?} {learners:?}").as_bytes())
     }
 
+    /// Returns whether the file has no unknown field, and its checksum matches or is absent.
     fn is_intact(&self) -> bool {
         self.unknown.is_empty() && self.crc32c.is_none_or(|checksum| checksum == self.checksum())
     }
 
-    /// A field of a newer build. The checksum's name with one wrong byte is corruption instead.
+    /// Returns the name of a field that a newer build has added, if there is one.
     fn newer_field(&self) -> Option<&String> {
-        let differences = |name: &str| name.bytes().zip("crc32c".bytes()).filter(|(one, other)| one != other).count();
-        let is_garbled = |name: &str| self.crc32c.is_none() && name.len() == "crc32c".len() && differences(name) == 1;
-        self.unknown.keys().find(|name| !is_garbled(name))
+        self.unknown.keys().find(|name| !self.is_corrupt_checksum_name(name))
+    }
+
+    /// Returns whether an unknown field is the checksum, with one wrong byte in its name.
+    fn is_corrupt_checksum_name(&self, name: &str) -> bool {
+        if self.crc32c.is_some() || name.len() != CHECKSUM_FIELD.len() {
+            return false;
+        }
+        let wrong_bytes = name.bytes().zip(CHECKSUM_FIELD.bytes()).filter(|(found, expected)| found != expected);
+        wrong_bytes.count() == 1
     }
 }
 
@@ -59,56 +71,71 @@ pub struct StoreInUse {
 
 /// Makes a received Raft snapshot the store in use. Durable when this returns.
 pub fn switch(dir: &MemberDir, store: &str, mark: &SnapshotMark) -> Result<(), FileError> {
-    let (index, term) = (mark.index.get(), mark.term.get());
-    let (voters, learners) = (mark.voters.clone(), mark.learners.clone());
-    let mut content =
-        CurrentFile { store: store.to_owned(), index, term, voters, learners, crc32c: None, unknown: BTreeMap::new() };
+    let mut content = CurrentFile {
+        store: store.to_owned(),
+        index: mark.index.get(),
+        term: mark.term.get(),
+        voters: mark.voters.clone(),
+        learners: mark.learners.clone(),
+        crc32c: None,
+        unknown: BTreeMap::new(),
+    };
     content.crc32c = Some(content.checksum());
-    dir.write(Marker::Current, serde_json::to_vec(&content).expect("numbers and a name are always JSON"))
+
+    let json = serde_json::to_vec(&content).expect("numbers and a name are always JSON");
+    dir.write(Marker::Current, json)
 }
 
 /// Finds the store in use, and changes nothing.
+///
+/// # Errors
+/// A [`CorruptionError`] if the files do not show which store is in use. Another error if a newer build wrote them.
 pub fn read(dir: &MemberDir) -> Result<StoreInUse> {
-    let path = dir.marker_path(Marker::Current);
-    let corrupt = |problem: &str| anyhow::Error::new(CorruptionError(format!("{}: {problem}", path.display())));
-    let current = match dir.read(Marker::Current)? {
-        Some(json) => {
-            let read = serde_json::from_str::<CurrentFile>(&json).ok();
-            if let Some(field) = read.as_ref().and_then(CurrentFile::newer_field) {
-                return Err(StorageError::TooNew { what: format!("{} has the field {field:?}", path.display()) }.into());
-            }
-            let Some(content) = read.filter(|content| is_store(&content.store) && content.is_intact()) else {
-                return Err(corrupt("does not name the store in use"));
-            };
-            let CurrentFile { store, index, term, voters, learners, .. } = content;
-            if !dir.path().join(&store).exists() && dir.has_stores()? {
-                return Err(corrupt(&format!("names {store}, which is not there; another store is")));
-            }
-            let (index, term) = (Index::new(index), Term::new(term));
-            StoreInUse { store, mark: Some(SnapshotMark { index, term, voters, learners }) }
+    let Some(json) = dir.read(Marker::Current)? else {
+        // A member that has never received a Raft snapshot has no such file, and at most its first store.
+        if !dir.path().join(FIRST).exists() && dir.has_stores()? {
+            return Err(corruption(dir, "this file is missing, so it is unknown which store is in use"));
         }
-        None => {
-            let is_intact = dir.path().join(FIRST).exists() || !dir.has_stores()?;
-            if !is_intact {
-                return Err(corrupt("lost, and with it which store is in use"));
-            }
-            StoreInUse { store: FIRST.to_owned(), mark: None }
-        }
+        return Ok(StoreInUse { store: FIRST.to_owned(), mark: None });
     };
-    Ok(current)
+
+    let parsed = serde_json::from_str::<CurrentFile>(&json).ok();
+    if let Some(field) = parsed.as_ref().and_then(CurrentFile::newer_field) {
+        let what = format!("{} has the field {field:?}", dir.marker_path(Marker::Current).display());
+        return Err(StorageError::TooNew { what }.into());
+    }
+    let Some(content) = parsed.filter(|content| is_store(&content.store) && content.is_intact()) else {
+        return Err(corruption(dir, "this file is corrupt, and does not name the store in use"));
+    };
+
+    let CurrentFile { store, index, term, voters, learners, .. } = content;
+    if !dir.path().join(&store).exists() && dir.has_stores()? {
+        let problem = format!("this file names {store} as the store in use, but only other stores exist");
+        return Err(corruption(dir, &problem));
+    }
+    let mark = SnapshotMark { index: Index::new(index), term: Term::new(term), voters, learners };
+    Ok(StoreInUse { store, mark: Some(mark) })
 }
 
-/// Whether a directory entry belongs to a store.
+/// Returns the error for a problem with the file `current`.
+fn corruption(dir: &MemberDir, problem: &str) -> anyhow::Error {
+    let path = dir.marker_path(Marker::Current);
+    anyhow::Error::new(CorruptionError(format!("{}: {problem}", path.display())))
+}
+
+/// Returns whether a directory entry is the file `current`, a store, or a store's index checkpoint.
 pub(crate) fn is_known(name: &str) -> bool {
     name.strip_suffix(".tmp").unwrap_or(name) == Marker::Current.name()
         || is_store(name)
         || store_of_checkpoint(name).is_some()
 }
 
-/// The store to which an index checkpoint belongs.
+/// Returns the store to which an index checkpoint belongs: `store-1f` for `index-1f`. Returns `None` for other names.
 pub(super) fn store_of_checkpoint(name: &str) -> Option<String> {
     let checkpoint = name.strip_suffix(".tmp").unwrap_or(name);
-    checkpoint.strip_prefix("index").map(|rest| format!("store{rest}")).filter(|store| is_store(store))
+    let suffix = checkpoint.strip_prefix("index")?;
+    let store = format!("store{suffix}");
+    if is_store(&store) { Some(store) } else { None }
 }
 
 #[cfg(test)]

@@ -26,18 +26,23 @@ use super::{LOCK, MemberDir};
 pub(super) const TEMPORARY: &str = "lock.new";
 const PREFIX: &str = "level-";
 const NOTE: &str = "The data here needs the feature level in this file's name. Builds of Kuorum that do not \
-    know that level would damage the data, so this directory keeps them from starting. Do not remove it.\n";
+    know that level would corrupt the data, so this directory keeps them from starting. Do not remove it.\n";
 
-/// Reads the level of the fence at `lock`. Refuses one that this build does not know.
+/// Reads the feature level of the fence at `lock`, which is 0 without a fence. Refuses a level that this build does not
+/// know.
 pub(super) fn read(lock: &Path) -> Result<Level> {
     let mut marked = Level(0);
     if lock.is_dir() {
         for entry in fs::read_dir(lock).with_context(|| lock.display().to_string())? {
             let name = entry.with_context(|| lock.display().to_string())?.file_name();
-            let level = name.to_str().and_then(|name| Level::from_record(name.strip_prefix(PREFIX)?.as_bytes()));
-            marked = marked.max(level.unwrap_or_default());
+            if let Some(number) = name.to_str().and_then(|name| name.strip_prefix(PREFIX))
+                && let Some(level) = Level::from_record(number.as_bytes())
+            {
+                marked = marked.max(level);
+            }
         }
     }
+
     Ok(marked.check_known(format_args!("{}: the data directory", lock.display()))?)
 }
 
@@ -46,6 +51,7 @@ pub fn open(config: &Config) -> Result<Fence> {
     let dir = MemberDir::of(config);
     let marked = read(&dir.path.join(LOCK))?;
     check_accepted(config, marked)?;
+
     // The directory that has replaced the locked file stays locked too.
     let mut held = Vec::new();
     Ok(Fence::new(marked, level_max(config), move |level| {
@@ -58,30 +64,41 @@ pub fn open(config: &Config) -> Result<Fence> {
 /// Raises the fence to the store's level, in case a copy of the directory has left it out.
 pub(crate) fn cover_store(config: &Config, fence: &Fence, level: Level) -> Result<()> {
     check_accepted(config, level)?;
-    fence.raise(level).with_context(|| format!("{}: can't be marked", config.member.data_dir.display()))
+
+    let data_dir = config.member.data_dir.display();
+    fence
+        .raise(level)
+        .with_context(|| format!("{data_dir}: the data directory can't be marked for feature level {level}"))
 }
 
+/// Refuses a feature level above `--max-feature-level`.
 fn check_accepted(config: &Config, level: Level) -> Result<()> {
     if level > level_max(config) {
         let dir = config.member.data_dir.display();
         bail!(
-            "{dir}: the data directory needs feature level {level}, which is above --max-feature-level: leave that out"
+            "{dir}: the data directory needs feature level {level}, which is above --max-feature-level: remove that \
+             flag"
         );
     }
     Ok(())
 }
 
+/// Writes the fence for `level` durably. The first fence is a directory that replaces the file `lock`. It is locked
+/// before that, and pushed to `held`, which keeps the lock.
 fn write(member_dir: &MemberDir, level: Level, held: &mut Vec<File>) -> io::Result<()> {
     let lock = &member_dir.path.join(LOCK);
     let is_first = !lock.is_dir();
     let dir = if is_first { lock.with_file_name(TEMPORARY) } else { lock.to_owned() };
+
     fs::create_dir_all(&dir)?;
     ballast::retry_if_full(files::is_no_space, || {
         let mut note = File::create(dir.join(format!("{PREFIX}{level}")))?;
-        note.write_all(NOTE.as_bytes()).and_then(|()| note.sync_all())
+        note.write_all(NOTE.as_bytes())?;
+        note.sync_all()
     })?;
     let opened = File::open(&dir)?;
     opened.sync_all()?;
+
     if is_first {
         opened.try_lock()?;
         // A directory can't be renamed over a file. A crash in between leaves no fence, and none was confirmed.
@@ -89,7 +106,9 @@ fn write(member_dir: &MemberDir, level: Level, held: &mut Vec<File>) -> io::Resu
         fs::rename(&dir, lock)?;
         held.push(opened);
     }
-    File::open(lock.with_file_name("."))?.sync_all()
+
+    let parent = lock.with_file_name(".");
+    File::open(parent)?.sync_all()
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Remembers the other members and the history outside the store and the WAL, so that a rebuild knows them when those
 //! are corrupt.
 //!
+//! The *history* is the set of ids that distinguishes this cluster's data from that of another bootstrap or restore.
+//!
 //! `--initial-cluster` often names only the member itself: on the first node of a grown cluster, and on all after
 //! `kubeadm upgrade`.
 
@@ -24,23 +26,24 @@ struct SavedHistory {
     crc32c: u32,
 }
 
+/// Saves the cluster id and the other members' peer URLs, if they have changed. Failures are only logged.
 pub fn record(dir: &MemberDir, members: &Members, own: MemberIdentity) {
-    let others = members.list().into_iter().filter(|member| member.id != own.member_id);
-    let text: String = others.flat_map(|member| member.peer_urls).map(|url| url + "\n").collect();
-    let text = if text.is_empty() { text } else { format!("{}\n{text}", own.cluster_id) };
-    if !text.is_empty()
-        && let Err(error) = dir.spend_force_flag()
-    {
+    let text = peers_text(members, own);
+
+    // Another forced start would now drop the other members.
+    let has_other_members = !text.is_empty();
+    if has_other_members && let Err(error) = dir.spend_force_flag() {
         warn!(
             "a restart with --force-new-cluster would drop the new members: remove that flag",
             error = error.to_string()
         );
     }
-    // A new member applies the lists from before its time too.
-    if members.get(own.member_id).is_some()
-        && text != hint(dir, Marker::Peers)
-        && let Err(error) = dir.write(Marker::Peers, text)
-    {
+
+    // A new member also applies the member lists from before it joined. Those are not worth saving.
+    if members.get(own.member_id).is_none() || text == read_hint(dir, Marker::Peers) {
+        return;
+    }
+    if let Err(error) = dir.write(Marker::Peers, text) {
         warn!(
             "the peer URLs can't be saved; for a rebuild, name the other members in --initial-cluster",
             error = error.to_string()
@@ -48,60 +51,97 @@ pub fn record(dir: &MemberDir, members: &Members, own: MemberIdentity) {
     }
 }
 
-/// The peer URLs of the other members: those of `--initial-cluster`, and the remembered ones.
+/// Returns the content of [`Marker::Peers`]: a line with the cluster id, and one for each peer URL of another member.
+/// The text is empty if there is no such URL.
+fn peers_text(members: &Members, own: MemberIdentity) -> String {
+    let mut urls = Vec::new();
+    for member in members.list() {
+        if member.id != own.member_id {
+            urls.extend(member.peer_urls);
+        }
+    }
+
+    if urls.is_empty() {
+        return String::new();
+    }
+    format!("{}\n{}\n", own.cluster_id, urls.join("\n"))
+}
+
+/// Returns the sorted peer URLs of the other members: those of `--initial-cluster`, and the remembered ones.
 pub fn urls(config: &Config) -> Vec<Url> {
     let dir = MemberDir::of(config);
-    let (saved, second_cluster) = (hint(&dir, Marker::Peers), hint(&dir, Marker::SecondCluster));
-    let called = second_cluster.lines().next().unwrap_or_default().split(',');
-    let remembered = saved.lines().chain(called).filter_map(|text| Url::parse(text).ok());
-    let mut urls = Vec::from_iter(config.cluster.initial.values().flatten().cloned().chain(remembered));
+    let mut urls: Vec<Url> = config.cluster.initial.values().flatten().cloned().collect();
+
+    // The line with the cluster id is not a URL, and is skipped.
+    let saved = read_hint(&dir, Marker::Peers);
+    urls.extend(saved.lines().filter_map(|line| Url::parse(line).ok()));
+
+    // The first line of this marker has the URLs of the members that disputed this member's cluster.
+    let second_cluster = read_hint(&dir, Marker::SecondCluster);
+    let first_line = second_cluster.lines().next().unwrap_or_default();
+    urls.extend(first_line.split(',').filter_map(|text| Url::parse(text).ok()));
+
+    // This member's own URLs are left out.
     urls.retain(|url| !config.cluster.initial[&config.member.name].contains(url));
     urls.sort();
     urls.dedup();
     urls
 }
 
-/// Whether other members may have the data.
+/// Returns whether other members are known or can be discovered. They may then have the data.
 pub fn has_others(config: &Config) -> bool {
     !urls(config).is_empty() || config.cluster.discovery.is_some()
 }
 
-/// The history of open data. `directory` is the id in its WAL.
+/// Returns the history of open data: the saved one, updated with `members`. `directory` is the id in the data's WAL.
 pub(crate) fn history(dir: &MemberDir, cluster: ClusterId, directory: u64, members: &Members) -> History {
-    let saved = saved_history(dir).filter(|saved| saved.directory == directory && saved.history.cluster == cluster);
-    let mut history = saved.map_or_else(|| History::new(cluster), |saved| saved.history);
+    let mut history = match saved_history(dir) {
+        Some(saved) if saved.directory == directory && saved.history.cluster == cluster => saved.history,
+        // A history that was saved for other data does not count.
+        Some(_) | None => History::new(cluster),
+    };
+
     history.observe(members);
     history.forced_out = forced_out(dir, members);
     history
 }
 
-/// The history of data that may not open, as far as it is known. Older builds have saved only the cluster id.
+/// Returns the last saved history, without opening the data, which may be corrupt. Returns `None` if none is saved.
 pub(crate) fn last_history(dir: &MemberDir) -> Option<History> {
-    let of_peers = || u64::from_str_radix(hint(dir, Marker::Peers).lines().next()?, 16).ok().map(ClusterId);
-    saved_history(dir).map(|saved| saved.history).or_else(|| of_peers().map(History::new))
+    if let Some(saved) = saved_history(dir) {
+        return Some(saved.history);
+    }
+
+    // Older builds have saved only the cluster id, in the first line of the peers.
+    let peers = read_hint(dir, Marker::Peers);
+    let cluster_id = u64::from_str_radix(peers.lines().next()?, 16).ok()?;
+    Some(History::new(ClusterId(cluster_id)))
 }
 
+/// Saves a history durably, with its checksum. `directory` is the id in the WAL of the data that it describes.
 pub(crate) fn save_history(dir: &MemberDir, directory: u64, history: &History) -> Result<(), FileError> {
     let saved = SavedHistory { directory, history: history.clone(), crc32c: checksum(history) };
     dir.write(Marker::History, serde_json::to_vec(&saved).expect("ids are always JSON"))
 }
 
-/// Gives a member that has just joined what the others know from before its time.
+/// Saves the history that `peers` agree on, so that a member that has just joined knows the time before it. Does
+/// nothing if its WAL can't be read, or the peers report no agreed history of its cluster.
 pub(crate) fn inherit_history(dir: &MemberDir, peers: &[Peer]) -> Result<(), FileError> {
     let Some(metadata) = dir.read_wal().map(|log| log.metadata) else { return Ok(()) };
-    let told = peers.iter().filter_map(Peer::member).filter(|cluster| cluster.history.cluster.0 == metadata.cluster_id);
-    let Some(History { cluster, directories, forced_out, last_force, .. }) =
-        History::agreed(told.map(|cluster| &cluster.history))
-    else {
-        return Ok(());
-    };
+
+    let reported = peers.iter().filter_map(Peer::member).map(|cluster| &cluster.history);
+    let of_own_cluster = reported.filter(|history| history.cluster.0 == metadata.cluster_id);
+    let Some(agreed) = History::agreed(of_own_cluster) else { return Ok(()) };
+
+    let History { cluster, directories, forced_out, last_force, .. } = agreed;
     if !forced_out.is_empty() {
         dir.write(Marker::ForcedOut, serde_json::to_vec(&forced_out).expect("ids are always JSON"))?;
     }
     save_history(dir, metadata.data_dir, &History { directories, last_force, ..History::new(cluster) })
 }
 
-/// Records that the others are dropped without their consent. They may have writes that this member lacks.
+/// Records that a forced start drops all members except `own`, without their consent. They may have writes that this
+/// member does not have.
 pub(crate) fn record_forced_out(dir: &MemberDir, members: &Members, own: MemberId) -> Result<(), FileError> {
     let mut ids = forced_out(dir, members);
     ids.extend(members.list().iter().map(|member| member.id).filter(|id| *id != own));
@@ -110,32 +150,43 @@ pub(crate) fn record_forced_out(dir: &MemberDir, members: &Members, own: MemberI
     dir.write(Marker::ForcedOut, serde_json::to_vec(&ids).expect("ids are always JSON"))
 }
 
-/// If the record can't be read, any removed member may be in it. So none gives up its place by itself.
+/// Returns the members that a forced start has dropped.
+///
+/// If the record can't be read, this returns all removed members, since any of them may be in it. None of them then
+/// gives up its data and joins again by itself.
 fn forced_out(dir: &MemberDir, members: &Members) -> Vec<MemberId> {
-    let read = || anyhow::Ok(dir.read(Marker::ForcedOut)?.map_or(Ok(Vec::new()), |json| serde_json::from_str(&json))?);
-    read().unwrap_or_else(|error| {
-        warn!(
-            "removed members will not join again by themselves: delete this file once none has data that you need",
-            file = dir.marker_path(Marker::ForcedOut),
-            error = error.to_string()
-        );
-        members.removed()
-    })
+    match dir.read_json(Marker::ForcedOut) {
+        Ok(ids) => ids.unwrap_or_default(),
+        Err(error) => {
+            warn!(
+                "the list of members that --force-new-cluster dropped can't be read, so removed members will not join \
+                 again by themselves; delete this file once no removed member has data that you need",
+                file = dir.marker_path(Marker::ForcedOut),
+                error = error.to_string()
+            );
+            members.removed()
+        }
+    }
 }
 
+/// Reads [`Marker::History`]. Returns `None` if it is missing, unreadable or corrupt.
 fn saved_history(dir: &MemberDir) -> Option<SavedHistory> {
-    serde_json::from_str(&hint(dir, Marker::History))
-        .ok()
-        .filter(|saved: &SavedHistory| saved.crc32c == checksum(&saved.history))
+    let saved: SavedHistory = serde_json::from_str(&read_hint(dir, Marker::History)).ok()?;
+    if saved.crc32c == checksum(&saved.history) { Some(saved) } else { None }
 }
 
+/// Returns the CRC-32C of the ids that identify a history: those of its directories, and then the cluster's.
 fn checksum(history: &History) -> u32 {
-    let ids = history.directories.iter().flat_map(|directory| [directory.member.0, directory.random]);
-    ids.chain([history.cluster.0]).fold(0, |crc, id| crc32c::crc32c_append(crc, &id.to_le_bytes()))
+    let mut crc = 0;
+    for directory in &history.directories {
+        crc = crc32c::crc32c_append(crc, &directory.member.0.to_le_bytes());
+        crc = crc32c::crc32c_append(crc, &directory.random.to_le_bytes());
+    }
+    crc32c::crc32c_append(crc, &history.cluster.0.to_le_bytes())
 }
 
-/// These markers are only hints, so what can't be read is left out.
-fn hint(dir: &MemberDir, marker: Marker) -> String {
+/// Reads a marker that is only a hint. Returns an empty text if the marker is missing or can't be read.
+fn read_hint(dir: &MemberDir, marker: Marker) -> String {
     dir.read(marker).ok().flatten().unwrap_or_default()
 }
 
@@ -164,7 +215,7 @@ mod tests {
         save_history(&dir, 9, &history(&dir, ClusterId(7), 9, &started)).unwrap();
         let known = |directory| history(&dir, ClusterId(7), directory, &nobody).directories.len();
         assert_eq!((known(9), known(10)), (1, 0));
-        dir.write(Marker::History, hint(&dir, Marker::History).replace("555", "554")).unwrap();
+        dir.write(Marker::History, read_hint(&dir, Marker::History).replace("555", "554")).unwrap();
         assert_eq!((known(9), last_history(&dir)), (0, None));
     }
 }

@@ -1,7 +1,8 @@
 //! Keeps a member in the directories that it has opened: the data directory, `member`, and the WAL's.
 //!
-//! They are [pinned](pinned), so no write follows a name into another volume. A member whose directory has lost its
-//! name then exits, since its next start would not find the writes that it acknowledges.
+//! They are [pinned](pinned): the member holds them open, so no write follows a path into another volume. A directory
+//! is *displaced*, or has *lost its name*, if its path no longer leads to it, as after a rename, a mount or an unmount.
+//! The member then exits, since its next start would not find the writes that it acknowledges.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -26,63 +27,72 @@ impl MemberDir {
         Ok(Self::of(config))
     }
 
-    /// Like [`Self::pin_data`], and with the WAL's directory.
+    /// Pins the data directory, `member` and the WAL directory, unless they are pinned already or missing.
     pub fn pin(config: &Config) -> Result<Self, FileError> {
         Self::pin_data(config)?;
         pin_if_present(&config.member.wal_dir())?;
         Ok(Self::of(config))
     }
 
-    /// Releases the pins, so that the next ones are of the directories that have the names then. No file may be open.
+    /// Releases the pins. The next pins then hold whichever directories are at these paths. No file may be open.
     pub(crate) fn unpin(config: &Config) -> Result<(), FileError> {
-        let names = [config.member.data_dir.clone(), config.member.wal_dir()];
-        names.iter().try_for_each(|name| pinned::release(name).map_err(at(name)))
+        for dir in [&config.member.data_dir, &config.member.wal_dir()] {
+            pinned::release(dir).map_err(at(dir))?;
+        }
+        Ok(())
     }
 
-    /// A pinned directory that has lost its name.
+    /// Returns a pinned directory whose path no longer leads to it, or `None` if all are in place.
     pub(crate) fn displaced(config: &Config) -> Option<Displaced> {
         pinned::displaced(&[&config.member.data_dir, &config.member.wal_dir()])
     }
 
-    /// Starts the thread that calls [`Self::exit_if_displaced`], until the process ends.
+    /// Starts the thread that calls [`Self::exit_if_displaced`] at intervals, until the process ends.
     pub fn watch_names(config: &Config, store: CurrentStore) -> io::Result<()> {
         let config = config.clone();
-        let watch = move || {
+        std::thread::Builder::new().name("dir-watch".into()).spawn(move || {
             loop {
                 Self::exit_if_displaced(&config, &store);
                 std::thread::sleep(WATCH_INTERVAL);
             }
-        };
-        std::thread::Builder::new().name("dir-watch".into()).spawn(watch).map(drop)
+        })?;
+        Ok(())
     }
 
-    /// A directory that was only deleted is corruption. The member then serves its open files, which may be the only
-    /// copy.
+    /// Ends the process if a pinned directory was moved, mounted over, unmounted, or replaced by a new one.
     pub fn exit_if_displaced(config: &Config, store: &CurrentStore) {
-        let Some(found) = Self::displaced(config).filter(|found| found.is_replaced || !found.is_deleted) else {
+        let Some(displaced) = Self::displaced(config) else { return };
+        // A directory that was only deleted counts as corruption. The member then serves its open files, which may be
+        // the only copy.
+        if displaced.is_deleted && !displaced.is_replaced {
             return;
-        };
-        if !found.is_deleted {
+        }
+
+        if !displaced.is_deleted {
             fatal!(
-                "a directory of this member has lost its name, so the member exits; it has written nothing there since",
-                reason = found.to_string(),
-                remedy = "all acknowledged writes are in the directory that it had opened, which may now be below a \
-                          mount point; put the directory that it is to serve in place, and start it again"
+                "a directory of this member has lost its name (it was moved, unmounted or mounted over), so the member \
+                 exits",
+                reason = displaced.to_string(),
+                remedy = "put the original directory back at its path, and start the member again. That directory has \
+                          all acknowledged writes, and may now be hidden below a mount point"
             );
         }
+
         // If only the WAL is gone, the store can still take its newest writes.
         if let Err(error) = store.get().persist() {
             warn!("the store can't be flushed", error = error.to_string());
         }
         fatal!(
-            "a directory of this member is gone, so the member exits; it has written nothing into the new one",
-            reason = found.to_string(),
-            remedy = "start it again, and it says what it lacks"
+            "a directory of this member was deleted and replaced, so the member exits; it wrote nothing into the new \
+             directory",
+            reason = displaced.to_string(),
+            remedy = "start the member again; it then reports which data is missing"
         );
     }
 }
 
-/// A directory that is missing or closed is reported where it is needed, with its remedy.
+/// Pins a directory. One that is missing or not accessible is skipped: the code that needs it reports that, with a
+/// remedy.
 fn pin_if_present(name: &Path) -> Result<(), FileError> {
     match pinned::pin(name) {
         Err(error) if super::is_missing(&error) || error.kind() == ErrorKind::PermissionDenied => Ok(()),

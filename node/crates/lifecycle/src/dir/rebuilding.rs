@@ -1,4 +1,4 @@
-//! The steps of a rebuild on disk.
+//! The steps of a rebuild on disk. A rebuild sets a member's data aside, and gives it a new id and an empty WAL.
 //!
 //! ```text
 //! member/rebuilding   {}                     the others may have removed this member
@@ -10,10 +10,10 @@
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, lchown};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_member::flags::log_options;
@@ -26,11 +26,15 @@ use super::{CopyRecord, Marker, MemberDir, known_peers, make_dir, names, new_wal
 use crate::error::{FileError, at};
 use crate::plan::ForceFlag;
 
+/// The step that the marker `rebuilding` records.
 pub(crate) enum RebuildProgress {
+    /// The other members may have removed this member.
     Requested,
+    /// The other members have added this member under a new id.
     Added(Addition),
 }
 
+/// The new identity of a member that is being rebuilt.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Addition {
     #[serde(flatten)]
@@ -42,6 +46,7 @@ pub(crate) struct Addition {
 }
 
 impl MemberDir {
+    /// Records durably how far a rebuild has come.
     pub(crate) fn record_rebuild(&self, progress: RebuildProgress) -> Result<(), FileError> {
         let json = match progress {
             RebuildProgress::Requested => b"{}".to_vec(),
@@ -53,42 +58,58 @@ impl MemberDir {
     /// Records the id that the others have given this member. From here on, every start finishes the rebuild.
     pub(crate) fn record_new_id(&self, identity: MemberIdentity, reason: Option<String>) -> Result<(), FileError> {
         self.spend_force_flag()?;
-        let former = Some(self.read_wal().map_or(0, |log| log.metadata.node_id));
-        self.record_rebuild(RebuildProgress::Added(Addition { identity, former, reason }))
+
+        let former_id = self.read_wal().map_or(0, |log| log.metadata.node_id);
+        let addition = Addition { identity, former: Some(former_id), reason };
+        self.record_rebuild(RebuildProgress::Added(addition))
     }
 
-    /// The new id of an unfinished rebuild. If the member has run under a new id since, the marker is stale, and is
-    /// removed. Another empty WAL would forget the votes of that id.
+    /// Returns the new identity of an unfinished rebuild, or `None` if there is none to finish. Removes the marker if
+    /// the member has run under a new id since.
     pub(crate) fn unfinished_rebuild(&self) -> Result<Option<MemberIdentity>, FileError> {
         let Some(Addition { identity, former, .. }) = self.addition()? else { return Ok(None) };
-        if let Some(log) = self.read_wal()
-            && former.map_or(log.metadata.node_id == identity.member_id.0, |former| log.metadata.node_id != former)
-            && log.hard_state != HardState::default()
-        {
+        let Some(log) = self.read_wal() else { return Ok(Some(identity)) };
+
+        let wal_has_new_id = match former {
+            Some(former_id) => log.metadata.node_id != former_id,
+            None => log.metadata.node_id == identity.member_id.0,
+        };
+        let has_run = log.hard_state != HardState::default();
+        if wal_has_new_id && has_run {
+            // Finishing again would make another empty WAL, which would forget the votes of the new id.
             warn!("ignored the record of a rebuild that is finished", path = self.marker_path(Marker::Rebuilding));
-            return self.remove(Marker::Rebuilding).map(|()| None);
+            self.remove(Marker::Rebuilding)?;
+            return Ok(None);
         }
         Ok(Some(identity))
     }
 
-    /// An unparsable marker is incomplete, or as corrupt as the other data.
+    /// Reads the new identity from the marker. Returns `None` if the marker is missing, has no id yet, or is corrupt.
     fn addition(&self) -> Result<Option<Addition>, FileError> {
-        Ok(self.read(Marker::Rebuilding)?.and_then(|json| serde_json::from_str(&json).ok()))
+        let Some(json) = self.read(Marker::Rebuilding)? else { return Ok(None) };
+        Ok(serde_json::from_str(&json).ok())
     }
 
     /// Sets all data aside, and makes an empty WAL with the new id. The caller holds the lock.
     pub(crate) fn finish_rebuild(&self, config: &Config, identity: MemberIdentity) -> Result<()> {
-        let addition = self.addition()?.filter(|addition| addition.identity == identity);
-        let reason = addition.context("the record of the rebuild is gone: start again")?.reason;
-        let reason = reason.or(self.read(Marker::Corrupt)?).unwrap_or_else(|| "the member was rebuilt".to_owned());
+        let Some(addition) = self.addition()?.filter(|addition| addition.identity == identity) else {
+            bail!(
+                "{}: this record of the rebuild was deleted or changed while the rebuild ran: run the same command \
+                 again",
+                self.marker_path(Marker::Rebuilding).display()
+            );
+        };
+        let corruption = self.read(Marker::Corrupt)?;
+        let reason = addition.reason.or(corruption).unwrap_or_else(|| "the member was rebuilt".to_owned());
+
+        // The WAL directory may be that of another member by mistake. Opening fails then, since it holds the lock.
         make_dir(&self.wal_dir)?;
-        // The WAL directory may be that of another member by mistake, which holds its lock.
-        let lock_wal = || FileDisk::open(&self.wal_dir).map_err(at(&self.wal_dir));
-        drop(lock_wal()?);
+        drop(FileDisk::open(&self.wal_dir).map_err(at(&self.wal_dir))?);
+
         self.set_aside_all(&CopyRecord::new(reason.trim(), known_peers::last_history(self)))?;
         self.remove_derived()?;
         self.discard_empty_wal()?;
-        let former = [
+        let markers_of_former_data = [
             Marker::Corrupt,
             Marker::GivenUp,
             Marker::Agreement,
@@ -96,7 +117,10 @@ impl MemberDir {
             Marker::SecondCluster,
             Marker::ForcedOut,
         ];
-        former.into_iter().try_for_each(|marker| self.remove(marker))?;
+        for marker in markers_of_former_data {
+            self.remove(marker)?;
+        }
+
         if config.cluster.force_new {
             // The flag was left behind, and its record may have been lost with the data.
             self.set_force_flag(ForceFlag::Spent)?;
@@ -104,34 +128,28 @@ impl MemberDir {
         if config.predecessor.is_none() {
             self.guard_against_etcd();
         }
-        let created = Log::create(Arc::new(lock_wal()?), new_wal_metadata(identity), log_options(config));
+
+        let disk = FileDisk::open(&self.wal_dir).map_err(at(&self.wal_dir))?;
+        let created = Log::create(Arc::new(disk), new_wal_metadata(identity), log_options(config));
         drop(created.with_context(|| self.wal_dir.display().to_string())?);
+
         self.chown_to_owner(config);
-        Ok(self.remove(Marker::Rebuilding)?)
+        self.remove(Marker::Rebuilding)?;
+        Ok(())
     }
 
-    /// Hands files that root created to the data directory's owner, whose service could not start otherwise. If root
-    /// created that directory in a takeover, the owner of etcd's data gets them. Symlinks are skipped, since they may
-    /// point to foreign files.
+    /// Gives the files that root created to the data directory's owner, whose service could not start otherwise. Does
+    /// nothing unless this process runs as root.
     pub(crate) fn chown_to_owner(&self, config: &Config) {
-        let owned = [Some(&self.data_dir), config.predecessor.as_ref().map(|etcd| &etcd.snap_dir)];
-        let owner = owned.into_iter().flatten().filter_map(|dir| fs::metadata(dir).ok()).find(|owner| owner.uid() != 0);
-        let Some(owner) = owner.filter(|_| geteuid().is_root()) else { return };
-        let entries = |dir: &Path| Vec::from_iter(names(dir).unwrap_or_default().iter().map(|name| dir.join(name)));
-        let mut paths: Vec<PathBuf> = vec![self.data_dir.clone(), self.path.clone(), self.wal_dir.clone()];
-        let is_ours = |path: &PathBuf| {
-            path.file_name()
-                .and_then(|name| name.to_str())
-                .is_some_and(|name| super::is_known(name) || super::removal::is_wal_file(name))
-        };
-        paths.extend([&self.path, &self.wal_dir].into_iter().flat_map(|dir| entries(dir)).filter(is_ours));
-        for copy in self.set_aside().unwrap_or_default() {
-            paths.extend(entries(&copy.path));
-            paths.push(Self::within(&copy.path).wal_dir);
+        let Some(owner) = self.non_root_owner(config) else { return };
+        if !geteuid().is_root() {
+            return;
         }
-        for path in paths {
-            let is_roots = fs::symlink_metadata(&path).is_ok_and(|found| !found.is_symlink() && found.uid() == 0);
-            if is_roots && let Err(error) = lchown(&path, Some(owner.uid()), Some(owner.gid())) {
+
+        for path in self.paths_to_chown() {
+            // Symlinks are skipped, since they may point to foreign files.
+            let is_owned_by_root = fs::symlink_metadata(&path).is_ok_and(|file| !file.is_symlink() && file.uid() == 0);
+            if is_owned_by_root && let Err(error) = lchown(&path, Some(owner.uid()), Some(owner.gid())) {
                 warn!(
                     "a file stays owned by root; change its owner to that of the data directory",
                     path = path,
@@ -139,6 +157,39 @@ impl MemberDir {
                 );
             }
         }
+    }
+
+    /// Returns the metadata of the directory whose owner runs this member, or `None` if root owns the data.
+    fn non_root_owner(&self, config: &Config) -> Option<fs::Metadata> {
+        if let Ok(data_dir) = fs::metadata(&self.data_dir)
+            && data_dir.uid() != 0
+        {
+            return Some(data_dir);
+        }
+
+        // Root may have created the data directory in a takeover. The owner of etcd's data counts then.
+        let etcd = config.predecessor.as_ref()?;
+        fs::metadata(&etcd.snap_dir).ok().filter(|snap_dir| snap_dir.uid() != 0)
+    }
+
+    /// Returns the directories and files that a rebuild may have created. Foreign files are left out.
+    fn paths_to_chown(&self) -> Vec<PathBuf> {
+        let mut paths = vec![self.data_dir.clone(), self.path.clone(), self.wal_dir.clone()];
+        for dir in [&self.path, &self.wal_dir] {
+            for name in names(dir).unwrap_or_default() {
+                if super::is_known(&name) || super::removal::is_wal_file(&name) {
+                    paths.push(dir.join(name));
+                }
+            }
+        }
+
+        for copy in self.set_aside().unwrap_or_default() {
+            for name in names(&copy.path).unwrap_or_default() {
+                paths.push(copy.path.join(name));
+            }
+            paths.push(Self::within(&copy.path).wal_dir);
+        }
+        paths
     }
 }
 

@@ -6,6 +6,9 @@
 //! member/high-water      {"revision", "generation"}
 //! member/restored-from   [CLUSTER, {"branch", "revision", "bump"}]
 //! ```
+//!
+//! The *force flag* is `--force-new-cluster`. Its marker keeps a flag that was left behind from acting again. The *high
+//! water* is the highest revision and generation that any recovery is known to have reached.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -26,7 +29,7 @@ const SPENT: &str = "spent";
 const REFUSED: &str = "refused";
 
 impl MemberDir {
-    /// A corrupt marker counts as a refusal.
+    /// Returns what earlier starts have done with `--force-new-cluster`. A corrupt marker counts as a refusal.
     pub(crate) fn force_flag(&self) -> Result<ForceFlag, FileError> {
         let Some(text) = self.read(Marker::ForceFlag)? else { return Ok(ForceFlag::New) };
         Ok(match text.split_whitespace().next() {
@@ -36,6 +39,7 @@ impl MemberDir {
         })
     }
 
+    /// Records durably what this start has done with `--force-new-cluster`.
     pub(crate) fn set_force_flag(&self, flag: ForceFlag) -> Result<(), FileError> {
         match flag {
             ForceFlag::New => self.remove(Marker::ForceFlag),
@@ -45,80 +49,100 @@ impl MemberDir {
         }
     }
 
-    /// Call it when another forced start would drop somebody: a member has joined, or this one is dropped or rebuilt.
+    /// Keeps a `--force-new-cluster` that was used before from acting again. Call it when another forced start would
+    /// drop a member: one has joined, or this one is dropped or rebuilt.
     pub(crate) fn spend_force_flag(&self) -> Result<(), FileError> {
         let flag = self.force_flag()?;
-        if flag.spent() == flag { Ok(()) } else { self.set_force_flag(flag.spent()) }
+        let spent = flag.spent();
+        if spent == flag {
+            return Ok(());
+        }
+        self.set_force_flag(spent)
     }
 
-    /// Records that the flag was used together with `--notify-clients`.
+    /// Records that `--force-new-cluster` was used together with `--notify-clients` in this directory.
     pub(crate) fn record_notification(&self) -> Result<(), FileError> {
-        self.write(Marker::ForceFlag, self.used_here()?)
+        self.write(Marker::ForceFlag, self.used_with_inode()?)
     }
 
-    /// Whether that was in this very directory. The original of a copy may have served since.
+    /// Returns whether [`Self::record_notification`] ran in this very directory. Returns false in a copy of that
+    /// directory, since the original may have served since.
     pub(crate) fn has_notified_in_place(&self) -> Result<bool, FileError> {
-        Ok(self.read(Marker::ForceFlag)? == Some(self.used_here()?))
+        Ok(self.read(Marker::ForceFlag)? == Some(self.used_with_inode()?))
     }
 
-    fn used_here(&self) -> Result<String, FileError> {
-        Ok(format!("{USED} {}", fs::metadata(&self.path).map_err(at(&self.path))?.ino()))
+    /// Returns the marker text `used INODE`. The inode of `member` distinguishes this directory from a copy of it.
+    fn used_with_inode(&self) -> Result<String, FileError> {
+        let inode = fs::metadata(&self.path).map_err(at(&self.path))?.ino();
+        Ok(format!("{USED} {inode}"))
     }
 
-    /// The file that an operator deletes to force this member again.
+    /// Returns the absolute path of the file that an operator deletes to force this member again.
     pub(crate) fn force_flag_file(&self) -> String {
         let path = pinned::name_of(&self.marker_path(Marker::ForceFlag));
         std::path::absolute(&path).unwrap_or(path).display().to_string()
     }
 
+    /// Returns what [`Self::record_drop`] has recorded, or `None` if this member was not dropped.
     pub(crate) fn dropped(&self) -> Result<Option<Dropped>, FileError> {
         Ok(self.read(Marker::Dropped)?.as_deref().map(Dropped::from_record))
     }
 
+    /// Records that another member's forced start has dropped this one, and whether this one still serves.
     pub(crate) fn record_drop(&self, dropped: Dropped) -> Result<(), FileError> {
         // First, since a flag that was left behind would undo the drop.
         self.spend_force_flag()?;
         self.write(Marker::Dropped, dropped.to_record())
     }
 
+    /// Records that the cluster `cluster` was restored from the state `parent`.
     pub(crate) fn record_restore(&self, cluster: ClusterId, parent: Parent) -> Result<(), FileError> {
         self.write(Marker::RestoredFrom, serde_json::to_vec(&(cluster, parent)).expect("numbers are always JSON"))
     }
 
-    /// `None` also if the marker can't be read, or is one that an older build has left of other data. The backups of
+    /// Returns the state that `cluster` was restored from, or `None` if it was not restored.
+    ///
+    /// Also returns `None` if the marker can't be read, or an older build has left it from other data. The backups of
     /// the other members name the parent too.
     pub fn restored_from(&self, cluster: ClusterId) -> Option<Parent> {
-        let json = self.read(Marker::RestoredFrom).ok()??;
-        let (restored, parent): (ClusterId, Parent) = serde_json::from_str(&json).ok()?;
-        (restored == cluster).then_some(parent)
+        let (restored_cluster, parent): (ClusterId, Parent) = self.read_json(Marker::RestoredFrom).ok()??;
+        if restored_cluster == cluster { Some(parent) } else { None }
     }
 
+    /// Returns the saved high water of earlier recoveries. It is zero if none is saved, or the marker can't be read.
     pub(crate) fn high_water(&self) -> HighWater {
-        let read = || match self.read(Marker::HighWater)? {
-            Some(json) => anyhow::Ok(serde_json::from_str(&json)?),
-            None => Ok(HighWater::default()),
-        };
-        read().unwrap_or_else(|error| {
-            warn!(
-                "the revisions of earlier recoveries are unknown; give the next one a --bump-revision that passes them",
-                file = self.marker_path(Marker::HighWater),
-                error = error.to_string()
-            );
-            HighWater::default()
-        })
+        match self.read_json(Marker::HighWater) {
+            Ok(saved) => saved.unwrap_or_default(),
+            Err(error) => {
+                warn!(
+                    "the highest revision of earlier recoveries can't be read; at the next recovery, set \
+                     --bump-revision high enough to pass every revision that clients have seen",
+                    file = self.marker_path(Marker::HighWater),
+                    error = error.to_string()
+                );
+                HighWater::default()
+            }
+        }
     }
 
-    /// A failure is only logged: it must delay no exclusion, and the next poll tells the same again.
-    pub(crate) fn raise_high_water(&self, heard: HighWater) {
-        if heard == HighWater::default() {
+    /// Merges `reported` into the saved high water. A failure is only logged: it must not delay the exclusion of a
+    /// dropped member, and the next poll reports the same value again.
+    pub(crate) fn raise_high_water(&self, reported: HighWater) {
+        if reported == HighWater::default() {
             return;
         }
         let saved = self.high_water();
-        let json = serde_json::to_vec(&saved.merge(heard)).expect("numbers are always JSON");
-        if heard.is_worth_saving_over(saved)
-            && let Err(error) = self.write(Marker::HighWater, json)
-        {
-            warn!("the revision of a recovery can't be saved", revision = heard.revision, error = error.to_string());
+        if !reported.is_worth_saving_over(saved) {
+            return;
+        }
+
+        let json = serde_json::to_vec(&saved.merge(reported)).expect("numbers are always JSON");
+        if let Err(error) = self.write(Marker::HighWater, json) {
+            warn!(
+                "the highest revision of a recovery can't be saved in the data directory; check the disk",
+                revision = reported.revision,
+                error = error.to_string()
+            );
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Opens the WAL and the store of a data directory, and checks that they belong together and to this member.
 //!
 //! The WAL is created before the store. Both record the member and cluster ids.
-//! A founding member's WAL begins with one entry per member that adds it, as in etcd. A joining member's WAL is empty,
-//! and receives those entries, or a Raft snapshot, from the others.
+//!
+//! An initial member's WAL begins with the *bootstrap entries*: one per member, which adds it, as in etcd. A joining
+//! member's WAL is empty, and receives those entries, or a Raft snapshot, from the others.
 //! Both may also be made from a snapshot (see `restore`), and the WAL then begins after the store's applied index. Or
 //! they are made from etcd's data (see `takeover`).
+//!
 //! A WAL without a store means an interrupted first start, or a lost store; the store is replayed if the WAL reaches
 //! back to the first entry. A store without its WAL is refused, since acknowledged writes may be missing.
 
@@ -31,7 +33,7 @@ use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{self, LastApplied, MvccLimits, MvccOptions, Store, StoreWriter};
 use kuorum_store::storage::Storage;
-use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, LogError, Metadata, Recovered, SnapshotMark};
+use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, Metadata, Recovered, SnapshotMark};
 
 use self::fit::StoreFit;
 use crate::dir::current::{self, StoreInUse};
@@ -58,19 +60,22 @@ pub struct DataDir {
     pub applied: LastApplied,
     pub members: Members,
     pub fence: Fence,
-    /// The level at which this member meant to found its cluster. 0 if it is no founder.
+    /// The feature level at which this member meant to bootstrap its cluster. 0 if it is not an initial member.
     pub founder_level: Level,
     /// Released when the process ends.
     pub lock: File,
 }
 
 impl DataDir {
-    /// Opens a directory that has a WAL or a store. `lock` is its lock.
+    /// Opens the WAL and the store of a directory that has at least one of them, and checks that they belong together.
+    /// Completes an interrupted first start or snapshot install. `lock` is the directory's lock.
     pub(crate) fn open(config: &Config, limits: MvccLimits, fence: Fence, lock: File) -> Result<Self> {
         let dir = MemberDir::of(config);
         let StoreInUse { store: store_name, mark } = current::read(&dir)?;
         let store_dir = dir.path().join(&store_name);
-        let checkpoint = CheckpointReader::start(dir.path().join(snapshot_transfer::checkpoint_name(&store_name)))?;
+        let checkpoint_path = dir.path().join(snapshot_transfer::checkpoint_name(&store_name));
+        let checkpoint = CheckpointReader::start(checkpoint_path)?;
+
         let has_store = dir.has_store(&store_name)?;
         let (mut log, mut recovered) = open_wal(config, &dir, None)?;
         if !has_store {
@@ -79,9 +84,12 @@ impl DataDir {
         let (initial_members, bootstrapped_at) = initial_members(config, &recovered);
         let Metadata { node_id, cluster_id, data_dir: id } = recovered.metadata;
         let identity = MemberIdentity { cluster_id: ClusterId(cluster_id), member_id: MemberId(node_id) };
+
+        // After a crash during an install, the store comes from a Raft snapshot that the WAL has not recorded.
         let received = mark.filter(|mark| mark.index > recovered.snapshot.index);
         let fit = StoreFit { dir: &dir, store: &store_name, wal: &recovered, received: received.as_ref() };
         fit.check_before_deletion()?;
+
         let (store, mut writer, mut applied) = open_store(config, limits, &store_dir, checkpoint)?;
         let members = match store.sys_get(cluster::IDENTITY_KEY)? {
             Some(record) => {
@@ -90,21 +98,25 @@ impl DataDir {
                 fit.check_position(applied, &members)?;
                 members
             }
+            // A store without an identity is new.
             None => {
                 applied = bootstrapped_at;
                 fit.check_position(applied, &Members::new(Vec::new()))?;
                 recovery::bootstrap_store(&store, &mut writer, identity, initial_members, applied)?
             }
         };
+
         if let Some(mark) = received {
-            // That releases the lock of the WAL directory.
+            // The WAL is opened again to record the snapshot. Dropping it releases the lock of its directory.
             drop(log);
             (log, recovered) = open_wal(config, &dir, Some(&mark))?;
         }
+
         // A restore makes value files before the cluster has a level.
-        let of_files = if store.has_value_files() { Feature::ValueFiles.level() } else { Level(0) };
-        fence::cover_store(config, &fence, members.level().max(of_files))?;
-        let founder_level = founder_level(config, &dir)?;
+        let level_of_files = if store.has_value_files() { Feature::ValueFiles.level() } else { Level(0) };
+        fence::cover_store(config, &fence, members.level().max(level_of_files))?;
+        let founder_level = bootstrap_level(config, &dir)?;
+
         Ok(Self {
             dir,
             identity,
@@ -122,6 +134,7 @@ impl DataDir {
         })
     }
 
+    /// Returns the history of this data, which distinguishes it from the data of another bootstrap or restore.
     pub fn history(&self) -> History {
         let mut history = known_peers::history(&self.dir, self.identity.cluster_id, self.id, &self.members);
         let own = DirectoryId { member: self.identity.member_id, random: self.id };
@@ -131,93 +144,113 @@ impl DataDir {
         history
     }
 
-    /// Whether a committed entry in the WAL publishes this directory's id. After a crash, the store may not have it
-    /// yet.
+    /// Returns whether a committed entry in the WAL publishes this directory's id. After a crash, the store may not
+    /// have the id yet.
     fn has_logged_publication(&self) -> bool {
-        let mut id = Vec::new();
-        prost::encoding::encode_varint(self.id, &mut id);
-        let committed =
-            self.recovered.entries.iter().take_while(|entry| entry.index <= self.recovered.hard_state.commit);
-        // Only an entry with these bytes is worth decoding.
-        committed.filter(|entry| entry.data.windows(id.len()).any(|bytes| bytes == id)).any(|entry| {
-            let Ok((_, Command::MemberAttributes(request))) = Command::decode(entry.kind, entry.data.clone()) else {
-                return false;
-            };
-            request.member_attributes.is_some_and(|attributes| attributes.data_dir == self.id)
-        })
+        let mut encoded_id = Vec::new();
+        prost::encoding::encode_varint(self.id, &mut encoded_id);
+
+        for entry in &self.recovered.entries {
+            if entry.index > self.recovered.hard_state.commit {
+                break;
+            }
+            // Only an entry that contains the id's bytes is worth decoding.
+            if !entry.data.windows(encoded_id.len()).any(|bytes| bytes == encoded_id) {
+                continue;
+            }
+            if let Ok((_, Command::MemberAttributes(request))) = Command::decode(entry.kind, entry.data.clone())
+                && request.member_attributes.is_some_and(|attributes| attributes.data_dir == self.id)
+            {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Whether the member list has this member only at other peer URLs than the flags.
+    /// Returns whether the member list has this member, but at none of the peer URLs that the flags advertise.
     pub(crate) fn has_moved(&self, config: &Config) -> bool {
+        let Some(own) = self.members.get(self.identity.member_id) else { return false };
         let advertised = url_texts(&config.cluster.advertise_peer_urls);
-        let own = self.members.get(self.identity.member_id);
-        own.is_some_and(|own| !own.peer_urls.iter().any(|url| advertised.contains(url)))
+        !own.peer_urls.iter().any(|url| advertised.contains(url))
     }
 
-    /// The highest revision that the WAL can lead to. Each entry adds at most one.
+    /// Returns the highest revision that the store can reach by applying the WAL. Each entry adds at most one.
     pub(crate) fn revision_max(&self) -> Revision {
         let unapplied = self.recovered.entries.iter().filter(|entry| entry.index > self.applied.index).count();
         Revision(self.store.revision().0.saturating_add_unsigned(unapplied as u64))
     }
 
+    /// Returns what this member reports about its data, so that members can be compared.
     pub fn summary(&self) -> DataSummary {
-        let Recovered { entries, snapshot, .. } = &self.recovered;
+        let (last_term, last_index) = dir::end_of(&self.recovered);
         DataSummary {
             member: self.identity.member_id,
             history: self.history(),
             members: self.members.list(),
-            last_term: entries.last().map_or(snapshot.term, |last| last.term).get(),
-            last_index: entries.last().map_or(snapshot.index, |last| last.index).get(),
+            last_term: last_term.get(),
+            last_index: last_index.get(),
             revision: self.store.revision().0,
         }
     }
 }
 
-/// Records that this member founds a cluster. Call it before the cluster's first entries are written.
+/// Records that this member bootstraps a cluster, and at which feature level. Call it before the cluster's first
+/// entries are written.
 pub(crate) fn record_initial_member(config: &Config, dir: &MemberDir) -> Result<(), FileError> {
     dir.write(Marker::InitialMember, level_max(config).to_record())
 }
 
-/// The level at which this member meant to found its cluster. 0 if it is no founder.
-fn founder_level(config: &Config, dir: &MemberDir) -> Result<Level, FileError> {
-    // Without a readable level, the operator finalizes.
-    let level =
-        dir.read(Marker::InitialMember)?.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
-    if level > level_max(config) {
+/// Returns the feature level at which this member meant to bootstrap its cluster, or 0 if it is not an initial member.
+/// Lowers the recorded level if it is above `--max-feature-level`.
+fn bootstrap_level(config: &Config, dir: &MemberDir) -> Result<Level, FileError> {
+    // Without a readable level, the operator must finalize the upgrade.
+    let record = dir.read(Marker::InitialMember)?;
+    let recorded = record.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
+
+    let allowed = level_max(config);
+    if recorded > allowed {
         // Otherwise a later start without --max-feature-level would finalize unasked.
         record_initial_member(config, dir)?;
     }
-    Ok(level.min(level_max(config)))
+    Ok(recorded.min(allowed))
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
 pub(crate) fn check_is_not_overlaid(member_dir: &MemberDir) -> Result<()> {
     let lock = member_dir.path().join(dir::LOCK);
-    let is_marked = lock.is_file() && fs::read(&lock).is_ok_and(|content| content == NEVER_STARTED_LOCK);
-    if !is_marked && !member_dir.has(Marker::NeverStarted) {
+    let is_marked_in_lock = lock.is_file() && fs::read(&lock).is_ok_and(|content| content == NEVER_STARTED_LOCK);
+    let is_never_started = is_marked_in_lock || member_dir.has(Marker::NeverStarted);
+    if !is_never_started {
         return Ok(());
     }
-    let restored = [current::FIRST, Marker::NeverStarted.name(), Marker::InitialMember.name()];
-    let is_made_at_start = |name: &str| name == dir::BACKUP || (current::is_known(name) && !restored.contains(&name));
-    if let Some(name) = dir::names(member_dir.path())?.into_iter().find(|name| is_made_at_start(name)) {
-        bail!(
-            "{}: left from the data that a restored directory was copied over: move {} away, and put the restored one \
-             in its place",
-            member_dir.path().join(name).display(),
-            member_dir.path().display()
-        );
+
+    // A restored directory that was never started has no file that only a running member makes.
+    let made_by_restore = [current::FIRST, Marker::NeverStarted.name(), Marker::InitialMember.name()];
+    for name in dir::names(member_dir.path())? {
+        let is_other_store_file = current::is_known(&name) && !made_by_restore.contains(&name.as_str());
+        if name == dir::BACKUP || is_other_store_file {
+            bail!(
+                "{}: left from the data that a restored directory was copied over, so old and restored files are \
+                 mixed: move {} away, and put the restored directory in its place",
+                member_dir.path().join(name).display(),
+                member_dir.path().display()
+            );
+        }
     }
     Ok(())
 }
 
-/// The initial members and applied index of an empty store, if the WAL begins with this cluster's founding entries.
+/// Returns the members and the applied index with which an empty store begins.
+///
+/// If the WAL begins with the committed bootstrap entries of the flags' members, those entries count as applied.
 /// Otherwise no member is known until the WAL is applied.
 fn initial_members(config: &Config, recovered: &Recovered) -> (Vec<Member>, LastApplied) {
-    let initial_members = members_from_flags(config);
-    let begins = |members: &[Member]| recovered.entries.starts_with(&bootstrap_entries(members));
-    let index = Index::new(initial_members.len() as u64);
-    if recovered.hard_state.commit >= index && begins(&initial_members) {
-        return (initial_members, LastApplied { index, term: BOOTSTRAP_TERM });
+    let members = members_from_flags(config);
+    let last_bootstrap_index = Index::new(members.len() as u64);
+
+    let is_committed = recovered.hard_state.commit >= last_bootstrap_index;
+    if is_committed && recovered.entries.starts_with(&bootstrap_entries(&members)) {
+        return (members, LastApplied { index: last_bootstrap_index, term: BOOTSTRAP_TERM });
     }
     (Vec::new(), LastApplied::default())
 }
@@ -225,21 +258,23 @@ fn initial_members(config: &Config, recovered: &Recovered) -> (Vec<Member>, Last
 /// Refuses another member's directory, since two processes would then share one id.
 pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Members) -> Result<()> {
     let advertised = url_texts(&config.cluster.advertise_peer_urls);
-    let taken = |member: &Member| {
-        member.id != identity.member_id && member.peer_urls.iter().any(|url| advertised.contains(url))
-    };
+
     // During WAL replay the store may not list this member yet, but still the one that it replaced.
     let Some(own) = members.get(identity.member_id) else { return Ok(()) };
-    let Some(other) = members.list().into_iter().find(taken) else { return Ok(()) };
+    let mut others = members.list().into_iter().filter(|member| member.id != identity.member_id);
+    let at_own_url = others.find(|member| member.peer_urls.iter().any(|url| advertised.contains(url)));
+    let Some(other) = at_own_url else { return Ok(()) };
+
     // This member's URLs may have been updated while it was down.
     if is_known_here(config, identity.member_id) {
         return Ok(());
     }
+
     // Members that have swapped addresses keep their names.
     if own.name != config.member.name {
         bail!(
-            "{}: the data directory is that of another member, {}, while {} is where member {} is: start this member \
-             with its own --data-dir, or with the peer URLs of the member that the directory belongs to",
+            "{}: the data directory is that of another member, {}, but the peer URL {} belongs to member {}: start \
+             this member with its own --data-dir, or with the peer URLs of the directory's member",
             config.member.data_dir.display(),
             identity.member_id,
             advertised.join(","),
@@ -256,24 +291,19 @@ pub fn check_own_urls(config: &Config, identity: MemberIdentity, members: &Membe
     Ok(())
 }
 
+/// Opens the WAL, and truncates a torn write at its end. `mark` is a received Raft snapshot that the WAL must record. A
+/// missing WAL is a [`CorruptionError`].
 fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>) -> Result<(Log, Recovered)> {
     let wal_dir = member_dir.wal_dir();
     if !member_dir.has_wal()? {
-        let lost = FileDisk::open_to_read(wal_dir)
-            .ok()
-            .and_then(|disk| Log::read(&disk).err())
-            .filter(LogError::is_corruption);
-        let found = format!(
-            "{}: no WAL, but a store: acknowledged writes may be missing. {}",
-            wal_dir.display(),
-            lost.map_or("Put the WAL back if you have it (see --wal-dir)".to_owned(), |lost| lost.to_string())
-        );
-        return Err(CorruptionError(found).into());
+        return Err(missing_wal_error(wal_dir).into());
     }
+
     let context = || wal_dir.display().to_string();
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(wal_dir).with_context(context)?);
     let (log, recovered) = recovery::open_wal(&disk, log_options(config), mark).with_context(context)?;
     check_no_restored_wal(config, recovered.metadata)?;
+
     if let Some(torn) = &recovered.torn_tail {
         warn!(
             "truncated a torn write at the end of the WAL",
@@ -283,42 +313,61 @@ fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>
             corruption = torn.corruption
         );
     }
-    for name in recovered.foreign.iter().filter(|name| !dir::is_known_beside_wal(name)) {
-        warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
+    for name in &recovered.foreign {
+        if !dir::is_known_beside_wal(name) {
+            warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
+        }
     }
     Ok((log, recovered))
 }
 
-/// Writes the cluster's first entries into the empty WAL of a founder.
-fn begin_if_initial_member(config: &Config, dir: &MemberDir, log: &mut Log, recovered: &mut Recovered) -> Result<()> {
-    let is_new = recovered.entries.is_empty() && recovered.hard_state == HardState::default();
-    let (initial_member, Metadata { node_id, cluster_id, .. }) = (identity_from_flags(config), recovered.metadata);
-    // A late member of a restored cluster has a founder's id, and another cluster id.
-    if !is_new
-        || node_id != initial_member.member_id.0
-        || cluster_id != initial_member.cluster_id.0
-        || config.cluster.joins_existing
+/// Returns the error for a store without a WAL. It says what is lost, if the files left in `wal_dir` show that.
+fn missing_wal_error(wal_dir: &Path) -> CorruptionError {
+    let mut detail = "Put the WAL back if you have it (see --wal-dir)".to_owned();
+    if let Ok(disk) = FileDisk::open_to_read(wal_dir)
+        && let Err(error) = Log::read(&disk)
+        && error.is_corruption()
     {
+        detail = error.to_string();
+    }
+    CorruptionError(format!("{}: no WAL, but a store: acknowledged writes may be missing. {detail}", wal_dir.display()))
+}
+
+/// Writes the bootstrap entries into the empty WAL of an initial member. Leaves any other WAL unchanged.
+fn begin_if_initial_member(config: &Config, dir: &MemberDir, log: &mut Log, recovered: &mut Recovered) -> Result<()> {
+    let is_wal_empty = recovered.entries.is_empty() && recovered.hard_state == HardState::default();
+    // A late member of a restored cluster has an initial member's id, but another cluster id.
+    let from_flags = identity_from_flags(config);
+    let has_ids_of_flags = recovered.metadata.node_id == from_flags.member_id.0
+        && recovered.metadata.cluster_id == from_flags.cluster_id.0;
+    if !is_wal_empty || !has_ids_of_flags || config.cluster.joins_existing {
         return Ok(());
     }
+
     record_initial_member(config, dir)?;
-    let begun = recovery::bootstrap_wal(log, &members_from_flags(config));
-    (recovered.entries, recovered.hard_state) = begun.with_context(|| dir.wal_dir().display().to_string())?;
+    let bootstrapped = recovery::bootstrap_wal(log, &members_from_flags(config));
+    let (entries, hard_state) = bootstrapped.with_context(|| dir.wal_dir().display().to_string())?;
+    recovered.entries = entries;
+    recovered.hard_state = hard_state;
     Ok(())
 }
 
 /// Refuses the WAL in --wal-dir if `member` was restored without that flag. Its replay would overwrite the restored
-/// store.
+/// store. `used` is the metadata of the WAL in --wal-dir.
 fn check_no_restored_wal(config: &Config, used: Metadata) -> Result<()> {
     let Some(wal_dir) = &config.member.wal_dir else { return Ok(()) };
-    let unused_dir = MemberDir::within(&config.member.data_dir).wal_dir().to_owned();
-    // Usually there is none.
-    let unused = FileDisk::open_to_read(&unused_dir).ok().and_then(|disk| Log::read(&disk).ok());
-    if unused.is_some_and(|log| log.metadata != used && log.entries.is_empty() && log.snapshot.index > Index::new(0)) {
+
+    // Usually there is no WAL in the default place.
+    let default_dir = MemberDir::within(&config.member.data_dir).wal_dir().to_owned();
+    let Ok(disk) = FileDisk::open_to_read(&default_dir) else { return Ok(()) };
+    let Ok(default_wal) = Log::read(&disk) else { return Ok(()) };
+
+    let is_freshly_restored = default_wal.entries.is_empty() && default_wal.snapshot.index > Index::new(0);
+    if is_freshly_restored && default_wal.metadata != used {
         bail!(
-            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files there by these, or \
-             restore with --wal-dir",
-            unused_dir.display(),
+            "{}: a restore has made this WAL, and --wal-dir {} has an older one: replace the files in --wal-dir with \
+             the restored ones, or restore again with --wal-dir",
+            default_dir.display(),
             wal_dir.display()
         );
     }
@@ -332,15 +381,16 @@ struct CheckpointReader {
 }
 
 impl CheckpointReader {
+    /// Starts the thread that reads the index checkpoint at `path`.
     fn start(path: PathBuf) -> Result<Self> {
         let read_path = path.clone();
-        let read = move || mvcc::LoadedCheckpoint::read(&read_path);
-        let thread = thread::Builder::new().name("index-read".into()).spawn(read);
-        Ok(Self { path, thread: thread.context("starting a thread")? })
+        let builder = thread::Builder::new().name("index-read".into());
+        let spawned = builder.spawn(move || mvcc::LoadedCheckpoint::read(&read_path));
+        Ok(Self { path, thread: spawned.context("starting a thread")? })
     }
 }
 
-/// Opens a member's first store.
+/// Opens the store named `store` in `member_dir`, which a member has until it receives a Raft snapshot.
 pub fn open_first_store(
     config: &Config,
     limits: MvccLimits,
@@ -350,6 +400,8 @@ pub fn open_first_store(
     open_store(config, limits, &member_dir.join(current::FIRST), checkpoint)
 }
 
+/// Opens the store in `store_dir`, with the index that `checkpoint` has read. Returns the store, its writer, and the
+/// last entry that it has applied.
 fn open_store(
     config: &Config,
     limits: MvccLimits,
@@ -359,6 +411,7 @@ fn open_store(
     let floor = CompactionFloor::new();
     let storage = Storage::open(store_dir, floor.filters())?;
     let options = MvccOptions { limits, ..MvccOptions::new(checkpoint.path, config.compaction.batch_revisions_max) };
+
     let loaded_index = checkpoint.thread.join().expect("reading an index checkpoint never panics");
     mvcc::open_with(storage, floor, options, loaded_index).with_context(|| store_dir.display().to_string())
 }

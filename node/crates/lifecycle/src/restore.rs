@@ -14,12 +14,12 @@
 
 mod automatic_bump;
 
-use std::fs::{self};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use kuorum_backup::restore_input::{
     InitialRaftState, RestoreInput, input_of, is_backups, is_plugin, keys_of, make_store, open_snapshot, request_of,
 };
@@ -31,7 +31,7 @@ use kuorum_member::flags::check_can_bootstrap;
 use kuorum_member::takeover_layout;
 use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary};
 use kuorum_state::cluster::{ClusterId, Feature, RESTORED_TERM};
-use kuorum_store::storage::{self};
+use kuorum_store::storage;
 use kuorum_wal::{Disk, FileDisk, Index, Log, LogError, LogOptions, Metadata};
 
 pub(crate) use self::automatic_bump::AutomaticBump;
@@ -64,7 +64,7 @@ pub(crate) struct FirstRestore<'a> {
     /// The cluster id that the other members use, if they are already running.
     pub(crate) running: Option<ClusterId>,
     pub(crate) bump: Option<AutomaticBump>,
-    /// Whether that cluster has existed before, and has gone on.
+    /// Returns whether the restored cluster has existed before, and has taken writes since. The restore is then stale.
     pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
 }
 
@@ -76,12 +76,14 @@ pub fn into_new_dir(
     flag_style: FlagStyle,
 ) -> Result<RestoreSummary> {
     check_is_new(config)?;
+
     let source = open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), flag_style)?;
-    let source = with_bump(source, config, options.has_automatic_bump.then(AutomaticBump::default));
+    let source = with_bump(source, config, AutomaticBump::of_command(options));
     in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
 }
 
-/// Like [`into_new_dir`], from a plugin. `download` gets a place in the new directory, and calls [`download`].
+/// Restores the backups of a plugin into the new data directory that `config` names. A failed restore leaves nothing
+/// behind. `download` gets a place in the new directory, and calls [`download`].
 pub fn download_into_new_dir(
     config: &Config,
     options: &Options,
@@ -89,26 +91,38 @@ pub fn download_into_new_dir(
     download: &Download<'_>,
 ) -> Result<RestoreSummary> {
     check_is_new(config)?;
+
     in_new_dir(config, |data_dir_id| {
-        let source = input_of(from, download(from, &MemberDir::of(config).path().join(DOWNLOAD))?);
-        let source = with_bump(source, config, options.has_automatic_bump.then(AutomaticBump::default));
+        let download_dir = MemberDir::of(config).path().join(DOWNLOAD);
+        let source = input_of(from, download(from, &download_dir)?);
+        let source = with_bump(source, config, AutomaticBump::of_command(options));
         make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
     })
 }
 
-/// Makes and locks the data directory for an [`attempt`].
+/// Makes and pins the data directory, and runs `restore` in it. Fails if the directory was moved or mounted over
+/// meanwhile, since the data is then not at the path that the operator named.
 fn in_new_dir(config: &Config, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
     check_marker_is_current(&MemberDir::of(config))?;
     let first_start = MemberDir::of(config).make_for_first_start()?;
-    let restored = in_pinned_dir(&MemberDir::pin_data(config)?, first_start, restore);
-    let displaced = MemberDir::displaced(config).filter(|_| restored.is_ok());
+
+    let dir = MemberDir::pin_data(config)?;
+    let restored = in_pinned_dir(&dir, first_start, restore);
+    let displaced = MemberDir::displaced(config);
     MemberDir::unpin(config)?;
+
+    let summary = restored?;
     if let Some(displaced) = displaced {
-        bail!("{displaced} during the restore, and has not got its data: check the mounts, and restore again");
+        bail!(
+            "{displaced} during the restore, so the restored data is not at that path: check the mounts, and restore \
+             again"
+        );
     }
-    restored
+    Ok(summary)
 }
 
+/// Locks the directory, clears the leftovers of an interrupted restore, and runs `restore` as an [`attempt`]. Refuses a
+/// directory with other data. After a failure it removes the directories too, if they were empty before.
 fn in_pinned_dir(
     dir: &MemberDir,
     first_start: Option<FirstStart>,
@@ -117,6 +131,7 @@ fn in_pinned_dir(
     let lock = dir.lock(Duration::ZERO)?;
     dir.discard_restored_files()?;
     dir.discard_download()?;
+
     // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
     if !has_only(dir.path(), &[dir::LOCK, Marker::Restoring.name(), MARKER_TEMPORARY]) || dir.has_wal()? {
         bail!(
@@ -125,53 +140,67 @@ fn in_pinned_dir(
             dir.wal_dir()
         );
     }
+    // The directory may have become empty only now, without the leftovers.
     let first_start = first_start.or(dir.make_for_first_start()?);
+
     let restored = attempt(dir, restore);
-    match (&restored, first_start) {
-        // Best effort: this only detects a later mistake. A file `lock` could not be copied over a fence.
-        (Ok(_), _) => {
-            dir.guard_against_etcd();
-            dir.write(Marker::NeverStarted, "").and_then(|()| dir.remove_lock_file()).ok();
+    if restored.is_ok() {
+        dir.guard_against_etcd();
+        // Best effort: the marker only detects that this directory is later copied over a used one.
+        if dir.write(Marker::NeverStarted, "").is_ok() {
+            // A file `lock` could not be copied over a fence, which is a directory.
+            dir.remove_lock_file().ok();
         }
-        (Err(_), first_start) => first_start.iter().for_each(|first| dir.discard_first_start(first)),
+    } else if let Some(first_start) = first_start {
+        dir.discard_first_start(&first_start);
     }
+
     // The lock is held until the cleanup is complete.
     drop(lock);
     restored
 }
 
 /// Marks the locked directory, and runs `restore` with the id from [`mark`]. A failure leaves nothing behind, except
-/// the marker of an earlier restore that was cut short.
+/// the marker of an earlier restore that was interrupted.
 fn attempt(dir: &MemberDir, restore: impl FnOnce(u64) -> Result<RestoreSummary>) -> Result<RestoreSummary> {
     let was_interrupted = dir.has(Marker::Restoring);
     let restored = mark(dir).and_then(restore);
-    // Best effort: the next start finds the download and the marker.
+
+    // The cleanup is best effort: the next start finds the download and the marker.
     dir.discard_download().ok();
     if restored.is_err() {
-        if was_interrupted { dir.discard_restored_files() } else { dir.discard_unfinished_restore() }.ok();
+        if was_interrupted {
+            dir.discard_restored_files().ok();
+        } else {
+            dir.discard_unfinished_restore().ok();
+        }
     }
     restored
 }
 
-/// Refuses non-empty directories, and flags that describe no valid cluster. Leftovers of an interrupted restore are
-/// accepted.
+/// Refuses non-empty directories, and flags that do not describe a valid cluster. Leftovers of an interrupted restore
+/// are accepted.
 fn check_is_new(config: &Config) -> Result<()> {
     check_can_bootstrap(config)?;
+
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
-    if has_entries && is_interrupted(data_dir) {
-        return Ok(());
-    }
     if has_entries {
+        if is_interrupted(data_dir) {
+            return Ok(());
+        }
         bail!("data-dir {data_dir:?} not empty or could not be read: name one that is new or empty");
     }
-    if let Some(wal_dir) = config.member.wal_dir.as_ref().filter(|dir| dir.exists()) {
+
+    if let Some(wal_dir) = &config.member.wal_dir
+        && wal_dir.exists()
+    {
         bail!("wal-dir {wal_dir:?} exists: name one that is new");
     }
     Ok(())
 }
 
-/// Whether a data directory holds only the leftovers of an interrupted restore.
+/// Returns whether a data directory holds only the leftovers of an interrupted restore.
 fn is_interrupted(data_dir: &Path) -> bool {
     let dir = MemberDir::within(data_dir);
     if dir.has(Marker::Restoring) {
@@ -181,82 +210,117 @@ fn is_interrupted(data_dir: &Path) -> bool {
     has_only(data_dir, &["member"]) && has_only(dir.path(), &[dir::LOCK, DOWNLOAD, MARKER_TEMPORARY])
 }
 
-/// Whether a directory is readable and has no entry with another name.
+/// Returns whether a directory is readable, and each of its entries has one of these names.
 fn has_only(dir: &Path, names: &[&str]) -> bool {
-    let is_named = |entry: fs::DirEntry| names.iter().any(|name| entry.file_name() == *name);
-    fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_named)))
+    let Ok(entries) = fs::read_dir(dir) else { return false };
+    for entry in entries {
+        let Ok(entry) = entry else { return false };
+        if !names.iter().any(|name| entry.file_name() == *name) {
+            return false;
+        }
+    }
+    true
 }
 
-/// Refuses to take a member that has served for a restore that was cut short. A careless copy may have left the marker.
+/// Refuses a directory that has the marker of an interrupted restore, although its member has served. A careless copy
+/// may have left the marker, and a cleanup would then delete real data.
 pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
-    let has_served = || dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
-    if dir.has(Marker::Restoring) && dir.has_stores()? && has_served() {
+    if !dir.has(Marker::Restoring) || !dir.has_stores()? {
+        return Ok(());
+    }
+
+    // Only an election raises the term above that of a restored WAL.
+    let has_served = dir.read_wal().is_some_and(|log| log.hard_state.term > RESTORED_TERM);
+    if has_served {
         bail!(
-            "{}: this marks a restore that was cut short, but the member has run since. To keep its data, delete this \
-             file. To restore again, move the data directory away",
+            "{}: this file marks an interrupted restore, but the member has run since. To keep the member's data, \
+             delete this file. To restore again, move the data directory away",
             dir.marker_path(Marker::Restoring).display()
         );
     }
     Ok(())
 }
 
-/// Restores the initial data of a new cluster's member into its locked, empty directory. If the result is stale, it is
-/// removed again, and returned.
+/// Restores the initial data of a new cluster's member into its locked, empty directory.
+///
+/// Returns `None` if the member now has the data. Returns the restored state if `guards` finds it stale. The data is
+/// then removed again.
 pub(crate) fn at_first_start(
     config: &Config,
     from: &RestoreConfig,
     guards: FirstRestore<'_>,
     download: &Download<'_>,
 ) -> Result<Option<Restored>> {
-    let (dir, initial, mut stale) = (MemberDir::of(config), InitialRaftState::of_new_cluster(config), None);
-    let restored = attempt(&dir, |data_dir_id| {
-        let source = match is_plugin(&from.file) {
-            true => {
-                let downloaded = download(from, &dir.path().join(DOWNLOAD));
-                input_of(from, downloaded.with_context(|| from.file.display().to_string())?)
-            }
-            false => open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), FlagStyle::Restore)?,
+    let dir = MemberDir::of(config);
+    let initial = InitialRaftState::of_new_cluster(config);
+    let mut stale = None;
+
+    let outcome = attempt(&dir, |data_dir_id| {
+        let source = if is_plugin(&from.file) {
+            let downloaded = download(from, &dir.path().join(DOWNLOAD));
+            input_of(from, downloaded.with_context(|| from.file.display().to_string())?)
+        } else {
+            open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), FlagStyle::Restore)?
         };
-        let restored = begin(config, with_bump(source, config, guards.bump), &initial)?;
-        if let Some(others) = guards.running.filter(|others| *others != restored.cluster_id) {
-            log_cluster_mismatch(restored.cluster_id, others);
-            bail!(WaitReason::OtherData { others, local: restored.cluster_id }.text(&dir.names()));
+        let summary = begin(config, with_bump(source, config, guards.bump), &initial)?;
+
+        if let Some(others) = guards.running
+            && others != summary.cluster_id
+        {
+            log_cluster_mismatch(summary.cluster_id, others);
+            bail!(WaitReason::OtherData { others, local: summary.cluster_id }.text(&dir.names()));
         }
-        let is_snapshot = !is_plugin(&from.file) && !is_backups(&from.file);
-        let result = Restored {
-            cluster: restored.base_cluster_id,
-            revision: restored.parent.revision.saturating_add_unsigned(from.bump_revision),
-            snapshot_revision: is_snapshot.then_some(restored.parent.revision),
-        };
-        stale = (guards.is_stale)(result).then_some(result);
-        ensure!(stale.is_none(), "the restored state is behind its own backups");
-        finish(&dir, restored, &initial, data_dir_id)
+
+        let state = restored_state(from, &summary);
+        if (guards.is_stale)(state) {
+            // The error only makes `attempt` remove the files. No user sees it.
+            stale = Some(state);
+            bail!("the restored state is behind its own backups");
+        }
+        finish(&dir, summary, &initial, data_dir_id)
     });
-    let restored = match restored {
-        Ok(restored) => restored,
-        Err(_) if stale.is_some() => return Ok(stale),
-        Err(error) => return Err(error),
-    };
-    let RestoreSummary { revision, compacted, keys, hash, .. } = restored;
+    if stale.is_some() {
+        return Ok(stale);
+    }
+
+    log_restore(from, &outcome?);
+    Ok(None)
+}
+
+/// Returns the cluster and the revision that a restore has arrived at, without the automatic bump.
+fn restored_state(from: &RestoreConfig, summary: &RestoreSummary) -> Restored {
+    let is_snapshot = !is_plugin(&from.file) && !is_backups(&from.file);
+    Restored {
+        cluster: summary.base_cluster_id,
+        revision: summary.parent.revision.saturating_add_unsigned(from.bump_revision),
+        snapshot_revision: is_snapshot.then_some(summary.parent.revision),
+    }
+}
+
+/// Logs what a first start has restored, and warns of anything that may be missing.
+fn log_restore(from: &RestoreConfig, summary: &RestoreSummary) {
     info!(
         "restored snapshot",
         path = from.file.display().to_string(),
-        revision = revision.0,
-        "compact-revision" = compacted.0,
-        keys = keys,
-        hash = hash,
-        time = restored.at_ms.map(date::exact).unwrap_or_default(),
-        "auth-enabled" = restored.is_auth_enabled,
-        report = restored.report().join(" | ")
+        revision = summary.revision.0,
+        "compact-revision" = summary.compacted.0,
+        keys = summary.keys,
+        hash = summary.hash,
+        time = summary.at_ms.map(date::exact).unwrap_or_default(),
+        "auth-enabled" = summary.is_auth_enabled,
+        report = summary.report().join(" | ")
     );
-    for fault in &restored.passed_over {
-        warn!("the restore has passed over a backup", reason = fault.as_str());
+
+    for fault in &summary.passed_over {
+        warn!("the restore skipped a backup that it could not use", reason = fault.as_str());
     }
-    if restored.is_partial {
-        warn!("the backups may lack changes of users, leases and alarms at the restored revision");
+    if summary.is_partial {
+        warn!(
+            "the latest changes to users, leases and alarms before the restored revision may be missing from the \
+             backups; check the users, leases and alarms"
+        );
     }
-    warn_of_plugins(&restored.policy);
-    Ok(None)
+    warn_of_plugins(&summary.policy);
 }
 
 /// Logs each plugin that a restore has switched off.
@@ -266,8 +330,8 @@ pub fn warn_of_plugins(policy: &PolicyReport) {
             warn!("a restored plugin is off", plugin = revision.name.as_str(), reason = reason, "turn-on" = command);
         }
         if revision.was_target {
-            let message = "the restored backup target gets no backups while it is off, so another restore from its \
-                           place would lack all writes from now on";
+            let message = "the restored backup target gets no backups while it is off, so new writes are not backed \
+                           up there; turn this plugin on to resume the backups";
             warn!(message, plugin = revision.name.as_str());
         }
     }
@@ -283,30 +347,36 @@ pub fn download(
 ) -> Result<RestoreSource> {
     let keys = keys_of(from, flag_style)?;
     dir::make_dir(dir)?;
+
     let reader = BackupReader::new(BackupPlace::Plugin { target, downloads: dir }, keys);
-    Ok(reader.restore(request_of(from, flag_style), Some(&InitialMembers::of(&config.cluster)))?)
+    let request = request_of(from, flag_style);
+    let initial_members = InitialMembers::of(&config.cluster);
+    Ok(reader.restore(request, Some(&initial_members))?)
 }
 
 /// Creates the store and the WAL of a member that has neither.
 pub(crate) fn make(config: &Config, source: RestoreInput<'_>, initial: InitialRaftState) -> Result<RestoreSummary> {
-    make_marked(config, source, initial, mark(&MemberDir::of(config))?)
+    let data_dir_id = mark(&MemberDir::of(config))?;
+    make_marked(config, source, initial, data_dir_id)
 }
 
 /// Records that a restore has begun. Returns the data directory id for the new WAL.
 fn mark(dir: &MemberDir) -> Result<u64> {
     assert!(!dir.has_wal()?, "a restore into {} would replace its WAL", dir.path().display());
+
     // An earlier attempt has cleared the directory, and its marker must stay until the new one replaces it.
     if !dir.has(Marker::Restoring) {
         // Leftovers of a store that was removed by hand would be attributed to the new one.
         dir.clear_stores()?;
     }
     dir.remove(Marker::ForcedOut)?;
+
     let data_dir_id = rand::random::<u64>().max(1);
     dir.write(Marker::Restoring, data_dir_id.to_string())?;
     Ok(data_dir_id)
 }
 
-/// Like [`make`], after [`mark`]. Removes the marker at the end.
+/// Creates the store and the WAL in a directory that [`mark`] has marked. Removes the marker at the end.
 fn make_marked(
     config: &Config,
     source: RestoreInput<'_>,
@@ -314,13 +384,18 @@ fn make_marked(
     data_dir_id: u64,
 ) -> Result<RestoreSummary> {
     let restored = begin(config, source, &initial)?;
-    // Any build may be the first to start here. The fence holds the lock until it is dropped.
-    let fence = restored.has_value_files.then(|| fence::open(config)).transpose()?;
-    fence.iter().try_for_each(|fence| fence::cover_store(config, fence, Feature::ValueFiles.level()))?;
+
+    // Any build may be the first to start here, so one that does not know value files must be kept out. The fence holds
+    // the lock until it is dropped, at the end of this function.
+    let fence = if restored.has_value_files { Some(fence::open(config)?) } else { None };
+    if let Some(fence) = &fence {
+        fence::cover_store(config, fence, Feature::ValueFiles.level())?;
+    }
+
     finish(&MemberDir::of(config), restored, &initial, data_dir_id)
 }
 
-/// Builds the store, which is not in use yet.
+/// Builds the store from `source` under a temporary name. [`finish`] puts it into use.
 fn begin(config: &Config, source: RestoreInput<'_>, initial: &InitialRaftState) -> Result<RestoreSummary> {
     let dir = MemberDir::of(config);
     if initial.is_new_cluster {
@@ -329,7 +404,7 @@ fn begin(config: &Config, source: RestoreInput<'_>, initial: &InitialRaftState) 
     make_store(config, source, initial, dir.path())
 }
 
-/// Gives the store its name and its WAL, and removes the marker.
+/// Completes a restore: gives the store its final name, creates the WAL, and removes the marker `restoring`.
 fn finish(
     dir: &MemberDir,
     restored: RestoreSummary,
@@ -342,11 +417,15 @@ fn finish(
     if initial.is_new_cluster {
         dir.record_restore(restored.cluster_id, restored.parent)?;
     }
+
     let renamed = fs::rename(dir.path().join(STORE_TEMPORARY), dir.path().join(current::FIRST));
     renamed.with_context(|| dir.path().display().to_string())?;
+
     let metadata =
         Metadata { node_id: initial.identity.member_id.0, cluster_id: restored.cluster_id.0, data_dir: data_dir_id };
     make_wal(dir.wal_dir(), metadata, LogOptions::default(), initial)?;
+
+    // Everything must be durable before the marker goes, since a start trusts a directory without it.
     dir.sync()?;
     dir.remove(Marker::Restoring)?;
     Ok(restored)
@@ -359,6 +438,7 @@ pub fn make_wal(wal_dir: &Path, metadata: Metadata, options: LogOptions, initial
     Ok(log)
 }
 
+/// Creates a WAL without entries, and its directory if that is missing.
 pub(crate) fn make_empty_wal(wal_dir: &Path, metadata: Metadata, options: LogOptions) -> Result<Log> {
     let context = || wal_dir.display().to_string();
     dir::make_dir(wal_dir)?;
@@ -366,15 +446,19 @@ pub(crate) fn make_empty_wal(wal_dir: &Path, metadata: Metadata, options: LogOpt
     Log::create(disk, metadata, options).with_context(context)
 }
 
+/// Writes the initial snapshot mark, entries and hard state into an empty WAL, and syncs it.
 fn init_wal(log: &mut Log, initial: &InitialRaftState) -> Result<(), LogError> {
     let InitialRaftState { members, before, entries, hard_state, .. } = initial;
     if before.index > Index::new(0) {
         log.restart_at(&members.snapshot_mark(before.index, before.term), Some(hard_state))?;
     }
-    for entries in entries.chunks(ENTRIES_PER_APPEND) {
-        log.append(entries, None, false)?;
+
+    for batch in entries.chunks(ENTRIES_PER_APPEND) {
+        log.append(batch, None, false)?;
     }
-    log.append(&[], Some(hard_state), true).map(drop)
+    // Only this last append syncs.
+    log.append(&[], Some(hard_state), true)?;
+    Ok(())
 }
 
 #[cfg(test)]

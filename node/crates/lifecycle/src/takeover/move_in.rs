@@ -27,13 +27,12 @@ use rustix::fs::{Access, access};
 
 use crate::dir::{self, ETCD_FILES, LOCK, Marker, MemberDir, SNAP, WAL, crosses_file_systems, current};
 
-/// The first unused name in `dir` for files of etcd that are kept.
-pub(super) fn free_name(dir: &Path) -> PathBuf {
-    let mut numbered = (1..=u32::MAX).map(|number| dir.join(format!("{ETCD_FILES}.{number}")));
-    numbered.find(|path| !path.exists()).expect("a directory has fewer entries")
+/// Returns the first path `before-takeover.N` in `dir` that does not exist.
+pub(super) fn unused_path_for_etcd_files(dir: &Path) -> PathBuf {
+    dir::first_unused_path(dir, &format!("{ETCD_FILES}."))
 }
 
-/// Whether one of etcd's directories is outside `member`, or on another file system.
+/// Returns whether one of etcd's directories is not directly in `member`, or is on another file system.
 pub(super) fn is_separate(dir: &Path, member_dir: &Path) -> bool {
     pinned::name_of(dir).parent() != Some(&pinned::name_of(member_dir)) || crosses_file_systems(dir, member_dir)
 }
@@ -45,67 +44,89 @@ pub struct DirMove {
 }
 
 impl DirMove {
-    /// A move from the directories of one configuration to those of the other.
+    /// Returns the move from the directories of one configuration to those of the other. Nothing is moved yet.
     pub fn new(from: &Config, to: &Config) -> Self {
         Self { source: MemberDir::of(from), destination: MemberDir::of(to) }
     }
 
+    /// Returns the directories that the move changes: `member`, the WAL directory, and etcd's `snap`.
     fn destinations(&self) -> [PathBuf; 3] {
         [self.destination.path().to_owned(), self.destination.wal_dir().to_owned(), self.destination.path().join(SNAP)]
     }
 
+    /// Returns whether renames can do the move: the destinations are writable, and on the file systems of the sources.
     pub fn is_possible(&self) -> bool {
-        let is_writable = |dir: &Path| !dir.is_dir() || access(dir, Access::WRITE_OK).is_ok();
-        let nearest = |dir: &'_ Path| dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new(".")).to_owned();
-        self.destinations().iter().all(|dir| is_writable(dir))
-            && !crosses_file_systems(self.source.path(), &nearest(self.destination.path()))
-            && !crosses_file_systems(self.source.wal_dir(), &nearest(self.destination.wal_dir()))
+        for dir in self.destinations() {
+            if dir.is_dir() && access(&dir, Access::WRITE_OK).is_err() {
+                return false;
+            }
+        }
+
+        !crosses_file_systems(self.source.path(), nearest_existing(self.destination.path()))
+            && !crosses_file_systems(self.source.wal_dir(), nearest_existing(self.destination.wal_dir()))
     }
 
+    /// Returns whether the move has begun, and is not finished.
     pub fn is_started(&self) -> bool {
         self.source.has(Marker::Moving) || self.source.has(Marker::MovingWal)
     }
 
-    /// Clears the destination and writes the marker. `member` must have no store but a follower's.
+    /// Clears the destination and writes the marker `moving`. `member` must have no store but a follower's.
     pub fn begin(&self) -> Result<()> {
         self.destination.make()?;
-        let begin = || {
-            let following = self.source.marker_path(Marker::Following);
-            if !following.exists() {
-                self.destination.clear_stores()?;
-            }
-            for dir in self.destinations().iter().filter(|dir| dir.join(ETCD_FILES).exists()) {
-                // The files of a previous takeover are kept, under the first free number.
-                rename(&dir.join(ETCD_FILES), &free_name(dir))?;
-            }
-            sync_parent(self.destination.path())?;
-            if following.exists() {
-                File::open(self.destination.path())?.sync_all()?;
-                fs::rename(following, self.source.marker_path(Marker::Moving))?;
-            } else {
-                File::create(self.source.marker_path(Marker::Moving))?;
-            }
-            File::open(self.source.path())?.sync_all()
-        };
-        begin().with_context(|| self.destination.path().display().to_string())
+        self.clear_destination_and_mark().with_context(|| self.destination.path().display().to_string())
     }
 
-    /// Performs all remaining steps.
+    /// Does the file operations of [`Self::begin`], in an order that is safe at every crash point.
+    fn clear_destination_and_mark(&self) -> io::Result<()> {
+        let following = self.source.marker_path(Marker::Following);
+        let moving = self.source.marker_path(Marker::Moving);
+
+        // A follower has its store in the destination already, and keeps it.
+        if !following.exists() {
+            self.destination.clear_stores()?;
+        }
+        for dir in self.destinations() {
+            // The files of a previous takeover are kept, under the first free number.
+            let previous = dir.join(ETCD_FILES);
+            if previous.exists() {
+                rename(&previous, &unused_path_for_etcd_files(&dir))?;
+            }
+        }
+        sync_parent(self.destination.path())?;
+
+        if following.exists() {
+            // One rename turns the follower's disposable store into the member's data, so the store must be durable.
+            File::open(self.destination.path())?.sync_all()?;
+            fs::rename(following, moving)?;
+        } else {
+            File::create(moving)?;
+        }
+        File::open(self.source.path())?.sync_all()
+    }
+
+    /// Performs all remaining steps of the move, and removes the empty source.
     pub fn finish(&self) -> Result<()> {
         if self.source.has(Marker::Moving) && !dir::has_wal(self.source.wal_dir())? {
             bail!("{}: no WAL here: start the member with the --wal-dir that it had", self.source.wal_dir().display());
         }
-        let context = || {
-            format!("moving the data from {} to {}", self.source.path().display(), self.destination.path().display())
-        };
-        while self.step().with_context(context)? {}
+
+        let from = self.source.path().display();
+        let to = self.destination.path().display();
+        while self.step().with_context(|| format!("moving the data from {from} to {to}"))? {}
         self.remove_source();
-        let kept = [self.destination.path(), self.destination.wal_dir()].map(|dir| dir.join(ETCD_FILES));
-        let kept: Vec<String> = kept.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()).collect();
+
+        let mut kept_dirs = Vec::new();
+        for dir in [self.destination.path(), self.destination.wal_dir()] {
+            let etcd_files = dir.join(ETCD_FILES);
+            if etcd_files.exists() {
+                kept_dirs.push(etcd_files.display().to_string());
+            }
+        }
         info!(
-            "moved the data into `member`; etcd's old files are needed only to go back to it",
-            from = self.source.path().display().to_string(),
-            "old-files" = kept.join(",")
+            "moved the data into `member`; etcd's old files are needed only to go back to etcd",
+            from = from.to_string(),
+            "old-files" = kept_dirs.join(",")
         );
         Ok(())
     }
@@ -113,49 +134,66 @@ impl DirMove {
     /// Performs the next step. Returns false if there is none.
     pub fn step(&self) -> Result<bool> {
         if let Some((from, to)) = self.next_rename()? {
-            dir::make_dir(to.parent().expect("it is a name in a directory"))?;
+            dir::make_dir(to.parent().expect("the path of a file has a parent"))?;
             rename(&from, &to).with_context(|| from.display().to_string())?;
             return Ok(true);
         }
+
+        // The last step removes the marker.
         let is_marked = self.source.has(Marker::MovingWal);
         self.source.remove(Marker::MovingWal)?;
         Ok(is_marked)
     }
 
+    /// Returns the next rename as `(from, to)`, or `None` if none is left. Once etcd's `snap` is empty, this also
+    /// replaces it by the file that keeps etcd from starting.
     fn next_rename(&self) -> io::Result<Option<(PathBuf, PathBuf)>> {
-        let rename_pair = |from: &Path, to: &Path, name: OsString| (from.join(&name), to.join(&name));
-        if self.source.has(Marker::MovingWal) {
-            return Ok(first(self.source.wal_dir(), is_wal_file)?
-                .map(|name| rename_pair(self.source.wal_dir(), self.destination.wal_dir(), name)));
+        let source = &self.source;
+        let destination = &self.destination;
+
+        // Last phase: Kuorum's WAL moves in.
+        if source.has(Marker::MovingWal) {
+            let segment = first_name(source.wal_dir(), is_wal_file)?;
+            return Ok(segment.map(|name| rename_between(source.wal_dir(), destination.wal_dir(), &name)));
         }
-        if !self.source.has(Marker::Moving) {
+        if !source.has(Marker::Moving) {
             return Ok(None);
         }
-        let is_moved = |name: &str| ![Marker::Moving.name(), WAL, LOCK, Marker::Predecessor.name()].contains(&name);
-        if let Some(name) = first(self.source.path(), current::is_store)?.or(first(self.source.path(), is_moved)?) {
-            return Ok(Some(rename_pair(self.source.path(), self.destination.path(), name)));
+
+        // First phase: Kuorum's stores move in, and then its other files.
+        let staying = [Marker::Moving.name(), WAL, LOCK, Marker::Predecessor.name()];
+        let store = first_name(source.path(), current::is_store)?;
+        let other_file = first_name(source.path(), |name| !staying.contains(&name))?;
+        if let Some(name) = store.or(other_file) {
+            return Ok(Some(rename_between(source.path(), destination.path(), &name)));
         }
-        let snap_dir = self.destination.path().join(SNAP);
-        if let Some(name) = first(&snap_dir, |name| !name.starts_with(ETCD_FILES) && name != "lost+found")? {
-            return Ok(Some(rename_pair(&snap_dir, &self.etcd_files_dir(&snap_dir), name)));
+
+        // Second phase: etcd's database and snapshots move out.
+        let snap_dir = destination.path().join(SNAP);
+        if let Some(name) = first_name(&snap_dir, |name| !name.starts_with(ETCD_FILES) && name != "lost+found")? {
+            return Ok(Some(rename_between(&snap_dir, &self.etcd_files_dir(&snap_dir), &name)));
         }
         // Best effort: a mount point can't be removed, and the disk may be full.
         fs::remove_dir(&snap_dir).ok();
-        self.destination.guard_against_etcd();
-        Ok(Some(match first(self.destination.wal_dir(), is_wal_file)? {
-            Some(name) => {
-                rename_pair(self.destination.wal_dir(), &self.etcd_files_dir(self.destination.wal_dir()), name)
-            }
-            None => (self.source.marker_path(Marker::Moving), self.source.marker_path(Marker::MovingWal)),
-        }))
+        destination.guard_against_etcd();
+
+        // Third phase: etcd's WAL moves out. Renaming the marker then begins the last phase.
+        let wal_dir = destination.wal_dir();
+        if let Some(name) = first_name(wal_dir, is_wal_file)? {
+            return Ok(Some(rename_between(wal_dir, &self.etcd_files_dir(wal_dir), &name)));
+        }
+        Ok(Some((source.marker_path(Marker::Moving), source.marker_path(Marker::MovingWal))))
     }
 
-    /// Where the files from one of etcd's directories are kept.
+    /// Returns the directory that keeps the files from `dir`, which is etcd's `snap` or its WAL directory.
     fn etcd_files_dir(&self, dir: &Path) -> PathBuf {
-        match pinned::name_of(dir).file_name().filter(|_| !is_separate(dir, self.destination.path())) {
-            Some(name) => self.destination.path().join(ETCD_FILES).join(name),
-            None => dir.join(ETCD_FILES),
+        if let Some(name) = pinned::name_of(dir).file_name()
+            && !is_separate(dir, self.destination.path())
+        {
+            return self.destination.path().join(ETCD_FILES).join(name);
         }
+        // A rename into `member` might cross file systems.
+        dir.join(ETCD_FILES)
     }
 
     /// Removes the source if it has no data. Best effort: the next start tries again.
@@ -163,38 +201,64 @@ impl DirMove {
         if self.source.has(Marker::Restoring) {
             return;
         }
+
+        // `remove_dir` fails on a directory that is not empty, so no data is lost here.
         fs::remove_dir(self.source.wal_dir()).ok();
         self.source.remove(Marker::Predecessor).ok();
         self.source.remove_lock_file().ok();
+
+        // These are the source's `member`, and the staging or legacy directory around it.
         for dir in self.source.path().ancestors().take(2) {
             fs::remove_dir(dir).ok();
         }
     }
 }
 
-/// Whether a name is that of a WAL segment, including those that etcd has preallocated or marked as broken.
+/// Returns `path` if it exists, or else its nearest ancestor that does.
+fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("."))
+}
+
+/// Returns the old and the new path of the entry `name`, which moves from one directory to another.
+fn rename_between(from_dir: &Path, to_dir: &Path, name: &OsStr) -> (PathBuf, PathBuf) {
+    (from_dir.join(name), to_dir.join(name))
+}
+
+/// Returns whether a name is that of a WAL segment, including those that etcd has preallocated or marked as broken.
 fn is_wal_file(name: &str) -> bool {
     let extension = Path::new(name).extension().and_then(OsStr::to_str);
     matches!(extension, Some("wal" | "broken")) || name == "1.tmp" || kuorum_wal::is_wal_file(name)
 }
 
-/// The smallest matching name in a directory. A missing directory has none.
-fn first(dir: &Path, is_match: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
+/// Returns the smallest matching name in a directory, or `None` if none matches or the directory is missing.
+fn first_name(dir: &Path, is_match: impl Fn(&str) -> bool) -> io::Result<Option<OsString>> {
     if !dir.is_dir() {
         return Ok(None);
     }
-    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
-    Ok(names.into_iter().filter(|name| is_match(&name.to_string_lossy())).min())
+
+    let mut matching = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        if is_match(&name.to_string_lossy()) {
+            matching.push(name);
+        }
+    }
+    Ok(matching.into_iter().min())
 }
 
 /// Renames durably, even into directories that were just created.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    pinned::name_of(to).ancestors().skip(1).take(2).try_for_each(sync_parent)?;
+    // The two directories above `to` may both be new, as `before-takeover/snap` is.
+    for new_dir in pinned::name_of(to).ancestors().skip(1).take(2) {
+        sync_parent(new_dir)?;
+    }
+
     fs::rename(from, to)?;
     sync_parent(to)?;
     sync_parent(from)
 }
 
+/// Syncs the directory that contains `path`, which makes the entry of `path` durable.
 fn sync_parent(path: &Path) -> io::Result<()> {
     // The path of a pin has no real parent, but its name has.
     let name = pinned::name_of(path);

@@ -32,100 +32,131 @@ use crate::{recovery, second_cluster};
 pub(crate) struct Force<'a> {
     pub(crate) own: &'a OwnData,
     pub(crate) role: ForcedRole,
+    /// The highest revision and generation that any earlier recovery is known to have reached.
     pub(crate) known: HighWater,
     /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
     pub(crate) bump_revision: u64,
 }
 
-/// Drops the other members.
+/// Drops the other members, so that this one is a cluster of its own. Returns the changed data.
 pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
     let Force { own, role, known, bump_revision } = *force;
     let member_id = own.member;
-    // Before anything changes.
+
+    // A bump that is too large is refused before anything changes.
     bumped(data.revision_max(), bump_revision)?;
+
     // Only the members of that time have confirmed a feature level, so the earlier entries need them.
-    if let Some(addition) = own_addition(&data) {
-        data = replay(config, data, addition)?;
+    if let Some(addition_index) = own_addition(&data) {
+        data = replay(config, data, addition_index)?;
     }
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
+
+    // While this marker exists, only a forced start opens the data. The others are recorded before they are forgotten.
     data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
     let history = History { last_force: role.forced_start(own, known, clock::unix_ms()), ..data.history() };
     known_peers::save_history(&data.dir, data.id, &history)?;
     if role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
-        let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
+        let mut others = data.members.list();
+        others.retain(|member| member.id != member_id);
         data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
     }
+
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
     data.store.persist()?;
     blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
+
     if bump_revision > 0 {
         data = bump(config, data, bump_revision)?;
     } else if known.revision > data.revision_max().0 {
         warn!(
-            "clients may have seen higher revisions, and will miss events: restart with --notify-clients too",
+            "clients may have seen higher revisions than this member has, so their watches will miss events: restart \
+             with both --force-new-cluster and --notify-clients",
             "highest-revision" = known.revision
         );
     }
+
     fork_backups(&data, &history, bump_revision)?;
     let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
     drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
-    second_cluster::forget(&data.dir, data.identity)?;
+
     // The other members may never return, so later starts must not depend on them.
-    data.dir.remove(Marker::Corrupt)?;
-    data.dir.remove(Marker::Rebuilding)?;
-    data.dir.remove(Marker::Standby)?;
-    data.dir.remove(Marker::Dropped)?;
+    second_cluster::forget(&data.dir, data.identity)?;
+    for marker in [Marker::Corrupt, Marker::Rebuilding, Marker::Standby, Marker::Dropped] {
+        data.dir.remove(marker)?;
+    }
+
     data.dir.raise_high_water(HighWater { revision: data.store.revision().0, generation: history.generation() });
     data.dir.set_force_flag(ForceFlag::Used)?;
     data.dir.remove(Marker::Forcing)?;
     Ok(data)
 }
 
-/// Records where the backups of the dropped members, and those of this one, part.
+/// Records the point at which this member's backups diverge from those of the dropped members. `bump` is the number of
+/// revisions that this start has added.
 fn fork_backups(data: &DataDir, history: &History, bump: u64) -> Result<()> {
-    let revision = data.store.revision().0.saturating_sub_unsigned(bump);
+    let revision_before_bump = data.store.revision().0.saturating_sub_unsigned(bump);
+    let bumped = if bump > 0 { Some(Parent { branch: None, revision: revision_before_bump, bump }) } else { None };
     let point = ForcePoint {
         index: data.summary().last_index.max(data.applied.index.get()),
-        bumped: (bump > 0).then_some(Parent { branch: None, revision, bump }),
+        bumped,
         directories: history.directories.iter().map(|directory| directory.random).collect(),
     };
-    let dir = data.dir.path().join(BACKUP);
-    Ok(kuorum_backup::record_force(&dir, point).map_err(at(&dir))?)
+
+    let backup_dir = data.dir.path().join(BACKUP);
+    kuorum_backup::record_force(&backup_dir, point).map_err(at(&backup_dir))?;
+    Ok(())
 }
 
-/// The members that this one has dropped when it was a standby. They serve only advice, so damage stops no start.
+/// Returns the members that this one dropped when it was a standby. They are needed only for advice, so an unreadable
+/// record is logged and counts as empty.
 pub(crate) fn failed_over_from(dir: &MemberDir) -> Vec<Member> {
-    let read = || anyhow::Ok(dir.read(Marker::FailedOver)?.map_or(Ok(Vec::new()), |json| serde_json::from_str(&json))?);
-    read().unwrap_or_else(|error| {
-        warn!(
-            "`kuorum status` can't print the steps back to the first site; see \"Come back\" in the manual",
-            file = dir.marker_path(Marker::FailedOver),
-            error = error.to_string()
-        );
-        Vec::new()
-    })
+    match dir.read_json(Marker::FailedOver) {
+        Ok(members) => members.unwrap_or_default(),
+        Err(error) => {
+            warn!(
+                "the record of the failover can't be read, so `kuorum status` can't print the steps back to the first \
+                 site; see \"Come back\" in the manual",
+                file = dir.marker_path(Marker::FailedOver),
+                error = error.to_string()
+            );
+            Vec::new()
+        }
+    }
 }
 
-/// Applies the membership changes that only the WAL has, as after a crash. A member that they add must count as
-/// dropped: an unknown one would be accepted as a peer, and could bring the old cluster's log.
+/// Applies to `members` the membership changes that only the WAL has, as after a crash. Skips a removal of `member_id`.
+///
+/// A member that these changes add must count as dropped. An unknown one would be accepted as a peer, and could bring
+/// the old cluster's log.
 pub fn add_logged_members(member_id: MemberId, members: &Members, recovered: &Recovered, applied: LastApplied) {
-    let logged =
-        recovered.entries.iter().filter(|entry| entry.index > applied.index && entry.kind != EntryKind::Normal);
-    for change in logged.filter_map(|entry| MemberChange::decode(&entry.data).ok()) {
-        if !matches!(change, MemberChange::Remove(id) if id == member_id) {
-            // Apply would refuse the same changes.
+    for entry in &recovered.entries {
+        if !is_unapplied_conf_change(entry, applied) {
+            continue;
+        }
+        let Ok(change) = MemberChange::decode(&entry.data) else { continue };
+
+        let removes_this_member = matches!(change, MemberChange::Remove(id) if id == member_id);
+        if !removes_this_member {
+            // An error is ignored, since applying the entry would refuse the same change.
             members.change(&change).ok();
         }
     }
 }
 
+/// Returns whether an entry changes the membership, and the store has not applied it yet.
+fn is_unapplied_conf_change(entry: &LogEntry, applied: LastApplied) -> bool {
+    entry.index > applied.index && entry.kind != EntryKind::Normal
+}
+
+/// Refuses to force a member that is not in its own member list.
 fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
     if members.get(member_id).is_none() {
         bail!(
-            "--force-new-cluster: the store does not know member {member_id} as one of its cluster; give it a member's \
-             directory"
+            "--force-new-cluster: member {member_id} is not in the member list of its own store; use the --data-dir of \
+             a current member"
         );
     }
     Ok(())
@@ -138,6 +169,7 @@ pub fn keep_only(member_id: MemberId, members: &Members, writer: &mut StoreWrite
         writer.sys_put(name, record);
     }
     writer.commit(applied)?;
+
     if had_others {
         warn!(
             "forgot all other members; this one is a cluster of its own now",
@@ -147,18 +179,24 @@ pub fn keep_only(member_id: MemberId, members: &Members, writer: &mut StoreWrite
     Ok(())
 }
 
-/// Blanks the unapplied membership changes in the WAL, since they would bring other members back. This is safe because
-/// no other member shares this Raft log any more.
+/// Replaces the unapplied membership changes in the WAL by empty entries, since they would bring other members back.
+/// This is safe because no other member shares this Raft log any more.
 pub fn blank_conf_changes(log: &mut Log, recovered: &mut Recovered, applied: LastApplied) -> Result<()> {
-    let changes = |entry: &LogEntry| entry.index > applied.index && entry.kind != EntryKind::Normal;
-    let Some(first) = recovered.entries.iter().position(changes) else { return Ok(()) };
-    for entry in recovered.entries[first..].iter_mut().filter(|entry| entry.kind != EntryKind::Normal) {
-        (entry.kind, entry.data) = (EntryKind::Normal, Bytes::new());
+    let first_change = recovered.entries.iter().position(|entry| is_unapplied_conf_change(entry, applied));
+    let Some(first) = first_change else { return Ok(()) };
+
+    for entry in &mut recovered.entries[first..] {
+        if entry.kind != EntryKind::Normal {
+            entry.kind = EntryKind::Normal;
+            entry.data = Bytes::new();
+        }
     }
+
     // The commit index comes first, so that each entry replaces only the old one and a power failure loses no later
     // entry.
     recovered.hard_state.commit = recovered.entries.last().map_or(applied.index, |entry| entry.index);
     log.append(&[], Some(&recovered.hard_state), true)?;
+
     let written = log.append(&recovered.entries[first..], None, true)?;
     recovered.positions.truncate(first);
     recovered.positions.extend(written.positions);
@@ -172,49 +210,61 @@ pub fn drop_applied_entries(log: &mut Log, recovered: &mut Recovered, mark: Snap
     recovered.hard_state.commit = recovered.hard_state.commit.max(mark.index);
     log.append(&[], Some(&recovered.hard_state), true)?;
     log.mark_snapshot(&mark)?;
+
     let count = recovered.entries.partition_point(|entry| entry.index <= mark.index);
     recovered.entries.drain(..count);
-    // The founding entries of a first start have none.
+    // The bootstrap entries of a first start have no positions.
     recovered.positions.drain(..count.min(recovered.positions.len()));
     recovered.snapshot = mark;
     Ok(())
 }
 
-/// The index of the entry that adds this member, if the store is older than that.
+/// Returns the index of the entry that adds this member, or `None` if no unapplied entry does.
 fn own_addition(data: &DataDir) -> Option<Index> {
-    let adds_it = |entry: &&LogEntry| match MemberChange::decode(&entry.data) {
-        Ok(MemberChange::Add { id, .. }) => id == data.identity.member_id,
-        Ok(_) | Err(_) => false,
-    };
-    let unapplied = data.recovered.entries.iter().filter(|entry| entry.index > data.applied.index);
-    Some(unapplied.filter(|entry| entry.kind != EntryKind::Normal).find(adds_it)?.index)
+    for entry in &data.recovered.entries {
+        if is_unapplied_conf_change(entry, data.applied)
+            && let Ok(MemberChange::Add { id, .. }) = MemberChange::decode(&entry.data)
+            && id == data.identity.member_id
+        {
+            return Some(entry.index);
+        }
+    }
+    None
 }
 
-/// Commits and applies the Raft log up to this index, on a stack that has room for nested transactions.
+/// Commits and applies the Raft log up to the index `last`, on a thread whose stack is large enough for nested
+/// transactions.
 fn replay(config: &Config, data: DataDir, last: Index) -> Result<DataDir> {
     thread::scope(|scope| {
         let builder = thread::Builder::new().name("force".into()).stack_size(TXN_STACK_BYTES);
-        builder.spawn_scoped(scope, || apply_through(config, data, last))?.join().expect("a panic ends the process")
+        let thread = builder.spawn_scoped(scope, || apply_through(config, data, last))?;
+        thread.join().expect("a panic ends the process")
     })
 }
 
+/// Marks the Raft log as committed up to the index `last`, and applies those entries to the store.
 fn apply_through(config: &Config, mut data: DataDir, last: Index) -> Result<DataDir> {
     data.recovered.hard_state.commit = data.recovered.hard_state.commit.max(last).max(data.applied.index);
     data.log.append(&[], Some(&data.recovered.hard_state), true)?;
+
     let (mut applier, members) = recovery::applier(&data.store, data.writer, ttl_seconds_min(config))?;
     let first = data.applied.index.next();
     for entry in data.recovered.entries.iter().filter(|entry| (first..=last).contains(&entry.index)) {
         data.applied = LastApplied { index: entry.index, term: entry.term };
-        let context =
-            || format!("--force-new-cluster: entry {} can't be applied; use `kuorum snapshot salvage`", entry.index);
-        // A refusal is the outcome of the entry.
-        drop(applier.apply(entry.clone(), EntryOrigin::Remote).with_context(context)?);
+        let outcome = applier.apply(entry.clone(), EntryOrigin::Remote).with_context(|| {
+            format!("--force-new-cluster: entry {} can't be applied; use `kuorum snapshot salvage`", entry.index)
+        })?;
+        // No client waits for the outcome. A refused request is an outcome too, and not an error.
+        drop(outcome);
+
         if applier.is_batch_full() {
             applier.commit(data.applied)?;
         }
     }
     applier.commit(data.applied)?;
-    (data.writer, data.members) = (applier.into_writer(), members);
+
+    data.writer = applier.into_writer();
+    data.members = members;
     Ok(data)
 }
 
@@ -223,10 +273,13 @@ fn apply_through(config: &Config, mut data: DataDir, last: Index) -> Result<Data
 fn bump(config: &Config, data: DataDir, bump_revision: u64) -> Result<DataDir> {
     let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
     let mut data = replay(config, data, last)?;
-    let (from, to) = (data.writer.revision(), bumped(data.writer.revision(), bump_revision)?);
+
+    let from = data.writer.revision();
+    let to = bumped(from, bump_revision)?;
     data.writer.bump_revision(to);
     data.writer.commit(data.applied)?;
     data.store.persist()?;
+
     warn!(
         "raised the revision, and marked all earlier ones as compacted; remove --force-new-cluster, and the flags that \
          go with it, before the next start",
@@ -236,8 +289,13 @@ fn bump(config: &Config, data: DataDir, bump_revision: u64) -> Result<DataDir> {
     Ok(data)
 }
 
+/// Returns `revision` raised by `bump`. Fails if that leaves too few revisions for later writes.
 fn bumped(revision: Revision, bump: u64) -> Result<Revision> {
-    let higher = revision.0.checked_add_unsigned(bump).map(Revision).filter(|higher| *higher <= Revision::RESTORED_MAX);
-    let higher = if bump == 0 { Some(revision) } else { higher };
-    higher.context("--bump-revision is too large: too few revisions would be left for writes")
+    if bump == 0 {
+        return Ok(revision);
+    }
+    match revision.0.checked_add_unsigned(bump) {
+        Some(higher) if Revision(higher) <= Revision::RESTORED_MAX => Ok(Revision(higher)),
+        Some(_) | None => bail!("--bump-revision is too large: too few revisions would be left for writes"),
+    }
 }

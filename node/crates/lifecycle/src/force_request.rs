@@ -32,6 +32,7 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// act when its operator has long left.
 const AGE_MS_MAX: u64 = 10 * 60_000;
 
+/// The content of the file `force-request`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ForceRequest {
     /// The Unix time of the command.
@@ -50,22 +51,27 @@ pub(crate) enum Progress {
 }
 
 impl ForceRequest {
-    /// `None` also for a corrupt request, which asks for nothing.
+    /// Reads the request in a data directory. Returns `None` if there is none. A corrupt request counts as none.
     pub(crate) fn read(dir: &MemberDir) -> Result<Option<Self>, FileError> {
-        Ok(dir.read(Marker::ForceRequest)?.and_then(|json| serde_json::from_str(&json).ok()))
+        let Some(json) = dir.read(Marker::ForceRequest)? else { return Ok(None) };
+        Ok(serde_json::from_str(&json).ok())
     }
 
+    /// Writes this request with a new `progress` into the data directory, durably.
     pub(crate) fn save(&self, dir: &MemberDir, progress: Progress) -> Result<(), FileError> {
         let request = Self { made_ms: self.made_ms, progress };
         dir.write(Marker::ForceRequest, serde_json::to_vec(&request).expect("numbers and texts are always JSON"))
     }
 
+    /// Returns whether the request is young enough to act. A clock that was set far back makes it expire too.
     fn is_fresh(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.made_ms) < AGE_MS_MAX
     }
 
-    /// Whether a start is to be forced. `is_interrupted` says that a forced start has begun to change the data. No other
-    /// start can open it then, so the age of the request does not count.
+    /// Returns whether this request asks for a forced start now.
+    ///
+    /// `is_interrupted` says that a forced start has begun to change the data. No other start can open the data then,
+    /// so the age of the request does not count.
     pub(crate) fn is_due(&self, now_ms: u64, is_interrupted: bool) -> bool {
         match self.progress {
             Progress::Requested => self.is_fresh(now_ms),
@@ -78,32 +84,42 @@ impl ForceRequest {
 /// Starts the thread that calls `restart` when a request arrives. Call it after [`crate::start::run_if_requested`].
 pub fn watch(config: &Config, restart: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let config = config.clone();
-    let run = move || {
-        loop {
-            thread::sleep(POLL_INTERVAL);
-            // The command reports a request that is not taken.
-            let Ok(Some(request)) = ForceRequest::read(&MemberDir::of(&config)) else { continue };
-            if request.progress == Progress::Requested && request.is_fresh(unix_ms()) {
-                warn!("`kuorum member force-new-cluster` was run; the member starts anew");
-                return restart();
-            }
-        }
-    };
-    thread::Builder::new().name("force-request".into()).spawn(run).map(drop)
+    thread::Builder::new().name("force-request".into()).spawn(move || {
+        await_request(&config);
+        warn!("`kuorum member force-new-cluster` was run; the member restarts as a cluster of its own");
+        restart();
+    })?;
+    Ok(())
 }
 
-/// Decides whether the member with this name may be forced: only if `kuorum status` would advise that. Its own state
-/// comes before that of any other member with its name.
+/// Blocks until the data directory has a fresh request that no start has begun.
+fn await_request(config: &Config) {
+    loop {
+        thread::sleep(POLL_INTERVAL);
+
+        // A read error is not logged here: the command reports a request that no member takes.
+        let Ok(Some(request)) = ForceRequest::read(&MemberDir::of(config)) else { continue };
+        if request.progress == Progress::Requested && request.is_fresh(unix_ms()) {
+            return;
+        }
+    }
+}
+
+/// Checks that `kuorum status` would advise forcing the member with this name, and returns it as the best survivor.
+/// In `states`, its own state comes before that of any other member with its name.
 fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor> {
     let Some(own) = states.iter().find(|state| state.name == name) else {
         bail!("{name} does not answer at its peer URL: see its log");
     };
+
     let best = match advise(states) {
         Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => best,
         Advice::HasQuorum(other) => bail!("{other} has a leader with a quorum, so there is nothing to recover"),
-        Advice::Wait(names) => bail!("{} are starting, or are a quorum: wait for an election", names.join(", ")),
+        Advice::Wait(names) => {
+            bail!("the members {} are still starting, or can form a quorum: wait for an election", names.join(", "))
+        }
         Advice::ChooseHistory(_) => bail!("the members have data of different histories"),
-        Advice::Salvage(_) | Advice::Restore => bail!("no member that answers has data that it can start on"),
+        Advice::Salvage(_) | Advice::Restore => bail!("no reachable member has usable data"),
     };
 
     // A copy of a volume has the ID of its original, and a former member may still run under this name.
@@ -121,19 +137,19 @@ fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor
     Ok(best)
 }
 
-/// Has the running member with these flags go on alone, and waits for the outcome. `announce` is called before the
-/// request is made.
+/// Runs `kuorum member force-new-cluster`: asks the running member with these flags to go on alone, and waits for the
+/// outcome. `announce` is called before the request is made.
 ///
 /// # Errors
-/// One sentence that says what prevents it.
+/// One sentence that says what prevents the forced start.
 pub fn on_command(config: &Config, options: &Options, announce: impl FnOnce(&Survivor)) -> Result<()> {
     ensure!(
         options.auto_join,
-        "only a member with --auto-join takes this command: stop this one, and start it once with --force-new-cluster \
-         --notify-clients"
+        "only a member with --auto-join takes this command: stop this member, and start it once with \
+         --force-new-cluster --notify-clients"
     );
     let dir = MemberDir::of(config);
-    ensure!(dir.path().is_dir(), "{} is no data directory: give the member's --data-dir", dir.data_dir().display());
+    ensure!(dir.path().is_dir(), "{} is not a data directory: give the member's --data-dir", dir.data_dir().display());
 
     // The command may be repeated while its first call still runs.
     let is_under_way = ForceRequest::read(&dir)?.is_some_and(|request| request.is_due(unix_ms(), false));
@@ -142,27 +158,41 @@ pub fn on_command(config: &Config, options: &Options, announce: impl FnOnce(&Sur
             Ok(survivor) => announce(&survivor),
             Err(reason) => bail!("{reason}. Nothing was changed; see `kuorum status`"),
         }
-        ForceRequest { made_ms: unix_ms(), progress: Progress::Requested }.save(&dir, Progress::Requested)?;
+        let request = ForceRequest { made_ms: unix_ms(), progress: Progress::Requested };
+        request.save(&dir, Progress::Requested)?;
     }
+
     await_outcome(&dir)
 }
 
+/// Waits until the member has written the outcome into the request. Takes the request back if no member begins in time.
 fn await_outcome(dir: &MemberDir) -> Result<()> {
     let waiting = Stopwatch::start();
     loop {
         thread::sleep(POLL_INTERVAL);
         let Some(request) = ForceRequest::read(dir)? else {
-            bail!("the request has ended without an outcome: see `kuorum status`, and the member's log");
+            bail!(
+                "the request to force a new cluster was removed before the member reported an outcome: see `kuorum \
+                 status`, and the member's log"
+            );
         };
+
         match &request.progress {
             Progress::Done => return Ok(()),
-            Progress::Refused(reason) => bail!("the member has refused, and starts as usual: {reason}"),
+            Progress::Refused(reason) => {
+                bail!("the member refused to force a new cluster, and starts as usual: {reason}")
+            }
             Progress::Requested if waiting.elapsed() >= BEGIN_TIMEOUT => {
                 dir.remove(Marker::ForceRequest)?;
-                bail!("no member has taken the request: check that one of this release runs in that data directory");
+                bail!(
+                    "no member picked up the request within {} s, so it was cancelled: check that a member of this \
+                     Kuorum version runs in {}",
+                    BEGIN_TIMEOUT.as_secs(),
+                    dir.data_dir().display()
+                );
             }
             Progress::Begun if !request.is_fresh(unix_ms()) => {
-                bail!("the forced start has not ended within ten minutes: see `kuorum status`, and the member's log")
+                bail!("the forced start did not finish within ten minutes: see `kuorum status`, and the member's log")
             }
             Progress::Requested | Progress::Begun => {}
         }
@@ -202,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_acts_late_only_to_complete_a_start_that_was_cut_short() {
+    fn a_request_acts_late_only_to_complete_a_start_that_was_interrupted() {
         let is_due = |progress, now_ms, is_interrupted| {
             ForceRequest { made_ms: AGE_MS_MAX, progress }.is_due(now_ms, is_interrupted)
         };

@@ -21,63 +21,86 @@ use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Peer, Plan, Rebuild, RebuildRequest, WaitReason};
 use crate::{discovery, takeover};
 
+/// The result of a rebuild that a start has planned.
 pub(crate) enum Outcome {
+    /// The member has this new id, and an empty WAL.
     Rebuilt(MemberId),
     /// No leader has agreed, and nothing has changed. The text has the answer of each member.
     NotAdded(String),
 }
 
-/// `kuorum member rebuild`. The operator has decided, so the cluster may be of any history. Returns the new id.
+/// Runs `kuorum member rebuild`, and returns the member's new id. The operator has decided, so the cluster may be of
+/// any history.
 ///
 /// # Errors
-/// One sentence that says what prevents it. Nothing is moved before the others have agreed.
+/// One sentence that says what prevents the rebuild. Nothing is moved before the other members have agreed.
 pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
-    let reason = "`kuorum member rebuild` was run".to_owned();
-    let refusal = |wait_reason: WaitReason| wait_reason.text(&MemberDir::of(config).names());
     flags::check_can_bootstrap(config)?;
     if !known_peers::has_others(config) {
-        bail!(refusal(WaitReason::CorruptAlone { finding: "this member can't be rebuilt".to_owned() }));
+        let finding = "this member can't be rebuilt".to_owned();
+        bail!(refusal_text(config, &WaitReason::CorruptAlone { finding }));
     }
     if options.auto_join {
         running_pod::await_release(config)?;
     }
+
     let locked = Locked::take(config)?;
     locked.dir.check_wal_is_not_elsewhere()?;
     if let Some(identity) = locked.dir.unfinished_rebuild()? {
         return locked.finish(identity, &[]);
     }
     if let Some(shortage) = locked.dir.shortage_for_rebuild() {
-        bail!(refusal(WaitReason::NoRoom { finding: "nothing was changed".to_owned(), shortage }));
+        let finding = "nothing was changed".to_owned();
+        bail!(refusal_text(config, &WaitReason::NoRoom { finding, shortage }));
     }
+
     let peers = poll::poll(&locked.config, QUICK_TIMEOUT)?;
-    let mut clusters = Vec::from_iter(peers.iter().filter_map(Peer::member));
-    // A member that another was forced away from is not listed there, and yet nobody has chosen to remove it. The other
-    // dropped members still list it.
-    let is_dropped = clusters.iter().any(|cluster| !cluster.history.forced_out.is_empty());
-    clusters.retain(|cluster| !is_dropped || !cluster.history.forced_out.is_empty());
-    let is_unlisted = !clusters.is_empty() && clusters.iter().all(|cluster| !cluster.lists_own_url);
-    // A voter that was added to a forced cluster of one would stop its writes until it has the store.
-    let identity = if options.is_standby || (options.auto_join && is_dropped && is_unlisted) {
-        let is_asked = |peer: &&Peer| peer.member().is_none_or(|cluster| clusters.contains(&cluster));
-        match plan::join_as_learner(&Vec::from_iter(peers.iter().filter(is_asked).cloned())) {
-            Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { cluster, urls }, .. }) => {
-                insist_as_learner(&locked.config, options, cluster, &urls)?
-            }
-            Plan::Wait(wait_reason) => bail!(refusal(wait_reason)),
-            other => unreachable!("{other:?} is no plan of a learner"),
-        }
-    } else {
-        if (is_dropped || options.auto_join) && is_unlisted {
-            locked.dir.record_rebuild(RebuildProgress::Requested)?;
-        }
-        joining::request_in_place(&locked.config, &locked.dir)?
-    };
-    let reason = locked.dir.read(Marker::Corrupt)?.unwrap_or(reason);
+    let identity = request_new_identity(config, options, &locked, &peers)?;
+
+    let corruption = locked.dir.read(Marker::Corrupt)?;
+    let reason = corruption.unwrap_or_else(|| "`kuorum member rebuild` was run".to_owned());
     locked.dir.record_new_id(identity, Some(reason))?;
     locked.finish(identity, &peers)
 }
 
-/// Executes the plan of a start. `peers` are the answers that it was made from.
+/// Asks the other members to add this one under a new id, as a learner or in its former place. Returns that identity.
+fn request_new_identity(config: &Config, options: &Options, locked: &Locked, peers: &[Peer]) -> Result<MemberIdentity> {
+    // After a forced start, only the answers of the forced cluster count. It does not list the members that it dropped,
+    // and yet nobody has chosen to remove them. The other dropped members still list this one.
+    let mut clusters: Vec<_> = peers.iter().filter_map(Peer::member).collect();
+    let was_forced = clusters.iter().any(|cluster| !cluster.history.forced_out.is_empty());
+    if was_forced {
+        clusters.retain(|cluster| !cluster.history.forced_out.is_empty());
+    }
+    let is_unlisted = !clusters.is_empty() && clusters.iter().all(|cluster| !cluster.lists_own_url);
+
+    // A voter that was added to a forced cluster of one would stop its writes until it has the store.
+    let joins_as_learner = options.is_standby || (options.auto_join && was_forced && is_unlisted);
+    if !joins_as_learner {
+        if is_unlisted && (was_forced || options.auto_join) {
+            // With this marker, the request accepts that the cluster no longer lists this member.
+            locked.dir.record_rebuild(RebuildProgress::Requested)?;
+        }
+        return joining::request_in_place(&locked.config, &locked.dir);
+    }
+
+    let mut counted_peers = peers.to_vec();
+    counted_peers.retain(|peer| peer.member().is_none_or(|cluster| clusters.contains(&cluster)));
+    match plan::join_as_learner(&counted_peers) {
+        Plan::Rebuild(Rebuild { request: RebuildRequest::AsLearner { cluster, urls }, .. }) => {
+            request_as_learner_with_retries(&locked.config, options, cluster, &urls)
+        }
+        Plan::Wait(wait_reason) => bail!(refusal_text(config, &wait_reason)),
+        other => unreachable!("{other:?} is not a plan of a learner"),
+    }
+}
+
+/// Returns the error text of the command for a reason that would make a start wait.
+fn refusal_text(config: &Config, wait_reason: &WaitReason) -> String {
+    wait_reason.text(&MemberDir::of(config).names())
+}
+
+/// Executes the rebuild that a start has planned. `peers` are the answers that the plan was made from.
 pub(crate) fn execute(
     config: &Config,
     options: &Options,
@@ -86,24 +109,31 @@ pub(crate) fn execute(
 ) -> Result<Outcome> {
     flags::check_can_bootstrap(config)?;
     let locked = Locked::take(config)?;
+
     let identity = match request {
         RebuildRequest::InPlace => joining::request_in_place(&locked.config, &locked.dir)?,
-        RebuildRequest::AsLearner { cluster, urls } => match ask_each(&locked.config, options, cluster, &urls) {
-            Ok(identity) => identity,
-            Err(answers) => return Ok(Outcome::NotAdded(answers.join("; "))),
-        },
+        RebuildRequest::AsLearner { cluster, urls } => {
+            match request_as_learner_from_any(&locked.config, options, cluster, &urls) {
+                Ok(identity) => identity,
+                Err(answers) => return Ok(Outcome::NotAdded(answers.join("; "))),
+            }
+        }
     };
+
     locked.dir.record_new_id(identity, reason)?;
     locked.finish(identity, peers).map(Outcome::Rebuilt)
 }
 
 /// Completes a rebuild that the others have agreed to.
 pub(crate) fn finish(config: &Config, identity: MemberIdentity) -> Result<()> {
-    Locked::take(config)?.finish(identity, &[]).map(drop)
+    let locked = Locked::take(config)?;
+    locked.finish(identity, &[])?;
+    Ok(())
 }
 
-/// The others may need a while to notice that this member is down.
-fn insist_as_learner(
+/// Asks the members at `urls` to add this one as a learner, and returns its new identity. Retries, since they may need
+/// a while to notice that this member is down.
+fn request_as_learner_with_retries(
     config: &Config,
     options: &Options,
     cluster: ClusterId,
@@ -111,7 +141,7 @@ fn insist_as_learner(
 ) -> Result<MemberIdentity> {
     let mut answers = Vec::new();
     for _ in 0..joining::REPLACE_ATTEMPTS_MAX {
-        match ask_each(config, options, cluster, urls) {
+        match request_as_learner_from_any(config, options, cluster, urls) {
             Ok(identity) => return Ok(identity),
             Err(refusals) => answers = refusals,
         }
@@ -120,7 +150,9 @@ fn insist_as_learner(
     bail!("no leader agrees to add this member, and its data is unchanged: {}", answers.join("; "))
 }
 
-fn ask_each(
+/// Asks the members at `urls` in turn to add this one as a learner. Returns the new identity from the first that
+/// agrees. The error has the answer of each member, for a message.
+fn request_as_learner_from_any(
     config: &Config,
     options: &Options,
     cluster: ClusterId,
@@ -145,14 +177,18 @@ struct Locked {
 }
 
 impl Locked {
+    /// Finds the member's files and locks them. Fails if a member runs on them.
     fn take(config: &Config) -> Result<Self> {
         let location = takeover::find(config)?;
         let dir = MemberDir::of(&location.config);
         dir.make()?;
         let lock = dir.lock(Duration::ZERO)?;
-        Ok(Self { config: discovery::with_members(&location.config)?, dir, _location: location, _lock: lock })
+
+        let config = discovery::with_members(&location.config)?;
+        Ok(Self { config, dir, _location: location, _lock: lock })
     }
 
+    /// Sets the data aside, makes an empty WAL for `identity`, and saves the history that `peers` report.
     fn finish(&self, identity: MemberIdentity, peers: &[Peer]) -> Result<MemberId> {
         self.dir.finish_rebuild(&self.config, identity)?;
         known_peers::inherit_history(&self.dir, peers)?;

@@ -1,6 +1,6 @@
 //! Gets the running member of a pod to release its data for `kuorum member rebuild`.
 //!
-//! An operator can't stop one pod of a StatefulSet. So the command waits while a dropped member leaves Raft. It tells
+//! An operator can't stop one pod of a StatefulSet. So the command waits while a dropped member leaves Raft. It orders
 //! one that is in conflict with its peers to leave, since a majority of the wrong side serves on by itself.
 
 use std::time::Duration;
@@ -19,28 +19,34 @@ use crate::peers::poll;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The next step of the command, given the state of the running member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     /// The member waits, or runs in no pod. The lock of the data directory decides.
     GoOn,
-    /// Tell it to leave Raft.
+    /// The command orders the member to leave Raft.
     Exclude,
-    /// It is about to leave Raft, or to find its conflict.
+    /// The member is about to leave Raft, or to find its conflict.
     Wait,
+    /// The member has no reason to leave Raft.
     Refuse,
 }
 
-/// `states` has the member's own before any other of its name. `is_excluded` is the record in its data directory.
+/// Decides the next step for the running member `name`, from the states that all members report.
+///
+/// `states` has the member's own state before any other of its name. `is_excluded` says whether its data directory
+/// records that it must leave Raft.
 fn decide(name: &str, states: &[MemberState], is_excluded: bool) -> Step {
     let Some(own) = states.iter().find(|state| state.name == name) else {
-        // The lock is free for a moment before the member starts anew, so only its answer shows that it waits.
+        // The lock is briefly free before the member starts anew, so only its answer shows that it waits.
         return if is_excluded { Step::Wait } else { Step::GoOn };
     };
     if own.pod.is_none() {
         return Step::GoOn;
     }
+
     if matches!(own.phase, Phase::NoData | Phase::Corrupt | Phase::Excluded) {
-        // It names its obstacle only after it has closed its data.
+        // The member reports its wait reason only after it has closed its data.
         return if own.wait_report.is_some() { Step::GoOn } else { Step::Wait };
     }
     if is_excluded {
@@ -50,6 +56,7 @@ fn decide(name: &str, states: &[MemberState], is_excluded: bool) -> Step {
         return Step::Exclude;
     }
 
+    // A member that another has dropped, or whose history differs from another's, is about to notice that.
     let Some(own_data) = &own.data else { return Step::Wait };
     for other in states {
         let has_dropped_it = other.data.as_ref().is_some_and(|data| data.history.forced_out.contains(&own_data.member));
@@ -60,6 +67,9 @@ fn decide(name: &str, states: &[MemberState], is_excluded: bool) -> Step {
     Step::Refuse
 }
 
+/// Waits until the member that runs on the data directory has left Raft and closed its data. Returns at once if no
+/// member runs there.
+///
 /// # Errors
 /// If the member has no reason to leave Raft, or takes too long.
 pub(super) fn await_release(config: &Config) -> Result<()> {
@@ -78,13 +88,14 @@ pub(super) fn await_release(config: &Config) -> Result<()> {
             Step::Exclude => dir.record_drop(Dropped::Excluded)?,
             Step::Wait => {}
             Step::Refuse => bail!(
-                "{name} takes part in its cluster, and no member that answers has dropped it. Nothing was changed; see \
-                 `kuorum status`"
+                "{name} is running and takes part in its cluster, so it is not rebuilt: no member that answers has \
+                 dropped it. Nothing was changed; see `kuorum status`"
             ),
         }
         ensure!(
             waiting.elapsed() < RELEASE_TIMEOUT,
-            "{name} has not left Raft yet, and keeps its data: see its log, and run this command again"
+            "timed out waiting for {name} to leave its cluster and close its data, so nothing was rebuilt: see the \
+             member's log, and run this command again"
         );
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -132,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_pod_that_has_found_its_conflict_is_told_to_leave() {
+    fn only_a_pod_that_has_found_its_conflict_is_ordered_to_leave() {
         let with = |own: MemberState| decide("n1", &[own, pod(2, Phase::Running, &[])], false);
         let forced = pod(1, Phase::Running, &[2]);
         let in_conflict = with_wait_report(forced.clone());

@@ -213,7 +213,7 @@ fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
         ("backup list d --user root:secret", "cannot be used with"),
         ("snapshot save f root:secret", "'root:...'"),
         ("plugin list --endpoints https://root:secret@h", "is not host:port"),
-        ("plugin push x oci://root:secret@h/x", "is not oci://REGISTRY/NAME:TAG"),
+        ("plugin push x oci://root:secret@h/x", "expected oci://REGISTRY/NAME:TAG"),
     ] {
         let error = parsed(line).and_then(|cli| execute(cli, std::iter::empty())).unwrap_err();
         let UsageError(text) = error.downcast().unwrap();

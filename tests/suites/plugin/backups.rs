@@ -40,7 +40,7 @@ async fn a_plugin_in_force_decides_when_to_back_up() {
     }
     // Perhaps one that was under way, and with a full one the end of those before it.
     assert!(backups() <= before + 2, "{before} backups, and then {}", backups());
-    assert!(ask(&cluster.members[0], &["off", "tiny-backup-schedule"]).err.contains("older than their --backup-keep"));
+    assert!(ask(&cluster.members[0], &["off", "tiny-backup-schedule"]).err.contains("older than --backup-keep"));
 
     // So it was the plugin that held them back.
     eventually!(put(&cluster, 0, "key", "value").await.is_ok() && backups() > before + 3, "the flags take no backups");

@@ -52,7 +52,7 @@ async fn people_get_tables_and_refusals_in_words() {
     assert_eq!(
         told,
         [
-            "guard asks to read what it is not granted (--kv-read): /b/",
+            "guard asks to read prefixes that are not granted (add --kv-read): /b/",
             "uploaded 0.0 MiB",
             "revision 1 of guard",
             "  n1 is ready",
@@ -68,7 +68,7 @@ async fn people_get_tables_and_refusals_in_words() {
     let inspected = people(&["inspect", "guard"]).out;
     assert!(inspected.starts_with("guard (policy epoch 1)\ncurrent revision 1  enforce\n"), "{inspected}");
     assert!(inspected.contains("  configuration     {}\n"), "{inspected}");
-    assert!(inspected.contains("  n1                ready\nchanges, the last first\n"), "{inspected}");
+    assert!(inspected.contains("  n1                ready\nchanges, newest first\n"), "{inspected}");
     let changes: Vec<&str> = inspected.lines().rev().take(2).collect();
     assert!(changes[1].contains("  activate revision 1  127.0.0.1:"), "{inspected}");
     assert!(changes[0].contains("  load revision 1      127.0.0.1:"), "{inspected}");
@@ -119,7 +119,7 @@ fn a_trial_of_a_plugin_that_traps_says_that_it_traps() {
     let trial = plugin(&["test", path.to_str().unwrap(), "--config-json", r#"{"trigger":"","act":"trap"}"#]);
     let printed = format!("{}{}", trial.out, trial.err);
     assert!(printed.contains("no answer: it trapped"), "{printed}");
-    assert!(!printed.contains("it depends on what was asked before"), "{printed}");
+    assert!(!printed.contains("the answer depends on earlier calls"), "{printed}");
 }
 
 #[tokio::test]

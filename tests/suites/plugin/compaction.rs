@@ -117,7 +117,7 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     assert!(listed.out.contains("tiny-compaction has no effect"), "{listed:?}");
     stays_compacted_to(&cluster, next, revision - 20).await;
     eventually!(
-        says(&cluster, "another plugin of compaction comes before it and decides alone"),
+        says(&cluster, "only the first enforced compaction plugin by name decides"),
         "the second plugin is never called"
     );
     ask(&cluster.members[next], &["off", KEEPS]).json();
@@ -132,8 +132,8 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     cluster.aligned().await;
 }
 
-/// Writes values that no compression makes smaller. All but the last of each key are history. They are too small for value files,
-/// whose space a compaction frees by itself.
+/// Writes values that no compression makes smaller. All but the last of each key are history. They are too small for
+/// value files, whose space a compaction frees by itself.
 async fn fill(cluster: &Cluster, asked: usize) -> i64 {
     let mut random = Random::new(1);
     let client = cluster.client(asked);

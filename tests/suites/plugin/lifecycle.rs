@@ -57,8 +57,8 @@ async fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
     let guard = inspected(&cluster, 2, "guard");
     assert_eq!((slot(&guard, "current"), slot(&guard, "previous")), (stands(1, "enforce"), stands(2, "off")));
     let again = ask(&cluster.members[2], &["rollback", "guard"]);
-    let words = "kuorum plugin rollback: plugin guard is back at revision 1 already: to put revision 2 in force again, \
-                 add --expected-epoch 3";
+    let words = "kuorum plugin rollback: plugin guard is already rolled back to revision 1: to enforce revision 2 \
+                 again, add --expected-epoch 3";
     assert_eq!(again.refusal(), words);
 
     let refused = ask(&cluster.members[2], &["remove", "guard"]);

@@ -49,7 +49,7 @@ fn backups_go_to_a_bucket_and_come_back() {
     let s3 = S3::started();
     s3.make_bucket("backups");
     let kept = keep(&s3.url(), &s3.credentials(), r#"{"bucket": "backups", "prefix": "a/", "part_mib": 5}"#);
-    assert!(kept.out.ends_with("it takes a backup, lists it, gives it back as it was, and forgets it\n"), "{kept:?}");
+    assert!(kept.out.ends_with("the plugin stores, lists, returns and deletes backups correctly\n"), "{kept:?}");
 
     for (url, credentials, bucket, why) in [
         (s3.url(), s3.credentials_with("wrong"), "backups", "the server refuses with SignatureDoesNotMatch"),

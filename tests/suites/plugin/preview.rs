@@ -102,7 +102,7 @@ async fn history_gives_way_to_the_quota(verb: &str) {
     let db_bytes = async || cluster.client(0).status().await.db_size;
     eventually!(db_bytes().await > 5_000_000, "the size is not measured");
     let lowered = quota(&cluster.members[0], &["set", &(db_bytes().await * 11 / 10).to_string()]);
-    assert!(lowered.err.contains("is left to --auto-compaction-retention"), "{lowered:?}");
+    assert!(lowered.err.contains("may be compacted by --auto-compaction-retention"), "{lowered:?}");
     eventually!(is_compacted(&cluster, old).await, "the store is left to fill up");
     cluster.members[0].wait_for_log("the history that a plugin has kept is compacted");
     assert!(status(&cluster.members[0]).contains("history-compacted"));
@@ -131,7 +131,7 @@ async fn a_target_replaces_another_only_after_a_test_backup() {
     let (member, wrong) = (&cluster.members[0], Mock::start(|_| Reply::new(404, "")));
     let loaded =
         ask(member, &["load", "builtin:backup-webdav", &format!("--http=store={}/bakups", wrong.url())]).json();
-    assert!(loaded["warnings"].to_string().contains("only --force enforces it"), "{loaded}");
+    assert!(loaded["warnings"].to_string().contains("enforcing the plugin needs --force"), "{loaded}");
     let refused = ask(member, &["activate", "backup-webdav"]);
     assert!(refused.refusal().contains("it can't store a test backup"), "{refused:?}");
     backup(&["now", "--endpoints", &member.endpoint(), "--output=json"]).json();
@@ -185,7 +185,7 @@ async fn the_keys_of_a_trial_are_bounded_and_use_up_no_rate() {
     let tried = ask(&cluster.members[0], &["load", "builtin:admission-guard", config]).json();
     let keys = &tried["existing_keys"][0];
     assert!(keys["matched"] == 10_001 && keys["refused"] == 0 && keys["checked"].as_u64() <= Some(10_000), "{keys}");
-    assert!(keys["text"].as_str().unwrap().contains("a trial ends after 10000 keys"), "{keys}");
+    assert!(keys["text"].as_str().unwrap().contains("a preflight check stops after 10000 keys"), "{keys}");
 }
 
 #[tokio::test]

@@ -30,8 +30,8 @@ const VALUE_BYTES: usize = 8 << 10;
 /// Milliseconds and first key of a request, and how often it was refused then by the old configuration and by the new.
 type Refusals = BTreeMap<(u64, String), [u64; 2]>;
 
-/// The refusals of both revisions, as members told them while they happened. Ends when they are those that were found, and no
-/// more come.
+/// The refusals of both revisions, as members told them while they happened. Ends when they are those that were found,
+/// and no more come.
 fn told(tails: &[Tail], found: &Refusals) -> Refusals {
     let mut refusals = Refusals::new();
     let deadline = HangDeadline::after(DRAINED_WITHIN);
@@ -165,7 +165,7 @@ async fn what_was_refused_and_what_plugins_read_is_recorded() {
 
     std::fs::write(member.home().join("foreign"), "{}").unwrap();
     let foreign = member.home().join("foreign");
-    for (file, why) in [(foreign.to_str().unwrap(), "is no recording"), ("/nowhere/x", "No such file")] {
+    for (file, why) in [(foreign.to_str().unwrap(), "is not a recording"), ("/nowhere/x", "No such file")] {
         let refused = plugin(&["replay", file, "--new", path.to_str().unwrap()]);
         assert_eq!((refused.code, refused.err.lines().count()), (2, 1), "{refused:?}");
         assert!(refused.err.contains(why), "{refused:?}");

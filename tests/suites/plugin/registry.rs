@@ -60,7 +60,7 @@ async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
 
     let config = ["--config-json", r#"{"value_bytes_max": 5}"#];
     let loaded = ask(member, &[&["load", &tag], &config[..]].concat());
-    assert!(loaded.err.contains(&format!("{tag} is {pinned}")), "{loaded:?}");
+    assert!(loaded.err.contains(&format!("pulled {tag} as {pinned}")), "{loaded:?}");
     assert_eq!(loaded.json()["source"], pinned);
     // The cluster remembers where it came from, also after the tag has moved on.
     assert_eq!(inspected(&cluster, 2, "tiny-admission")["candidate"]["source"], pinned);
@@ -74,7 +74,7 @@ async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
     let unknown = ask(member, &["load", &registry.reference("acme/tiny:2")]);
     assert!(unknown.refusal().contains("the registry answers 404"), "{unknown:?}");
     let away = ask(member, &["load", "oci://localhost:1/a:1"]);
-    assert!(away.refusal().contains("localhost:1: it takes no connection"), "{away:?}");
+    assert!(away.refusal().contains("localhost:1: can't connect"), "{away:?}");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_registry_gets_the_login_that_docker_keeps() {
     let tag = registry.reference("tiny:1");
     let words = ["plugin", "push", path.to_str().unwrap(), &tag];
     let unknown = push_as(docker.path(), &words);
-    assert!(unknown.refusal().contains("gives no token: 401"), "{unknown:?}");
+    assert!(unknown.refusal().contains("returned no login token: 401"), "{unknown:?}");
     // "ann:secret", as `docker login` writes it.
     let logins = json!({"auths": {(registry.address.as_str()): {"auth": "YW5uOnNlY3JldA=="}}, "credsStore": ""});
     std::fs::write(docker.path().join("config.json"), format!("\u{feff}{logins}\r\n")).unwrap();

@@ -64,7 +64,7 @@ async fn no_load_and_no_shadow_after_it_ends_a_guard() {
         run(&["shadow", GUARD]).json();
         assert_eq!(run(&["configure", GUARD, &config(&json!({ "protect": [] }))]).code, 1);
         assert_eq!(slot(&inspected(&cluster, 0, GUARD), "candidate"), stands(restored_candidate, "shadow"));
-        assert!(run(&["off", GUARD]).err.contains("add --revision 1 to go back"));
+        assert!(run(&["off", GUARD]).err.contains("the same revision as before, add --revision 1"));
         assert!(run(&["activate", GUARD]).err.contains("may weaken admission-guard: config.protected[0].prefix"));
         assert_eq!((run(&["load", "missing/admission-guard.wasm"]).code, run(&["shadow", GUARD]).code), (1, 0));
         assert_eq!(protected(&cluster, 0).await, ["/b/"]);

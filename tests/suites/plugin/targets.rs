@@ -60,7 +60,7 @@ fn a_target_that_takes_only_small_backups_passes_with_a_warning() {
     let words = ["test", component.to_str().unwrap(), "--config-json", CONFIG, &grant, "--output=json"];
     let tested = plugin(&words).json();
     assert_eq!((&tested["passed"], &tested["large_backup"]["passed"]), (&json!(true), &json!(false)), "{tested}");
-    assert!(tested["warnings"][0].as_str().unwrap().starts_with("it holds backups of only about"), "{tested}");
+    assert!(tested["warnings"][0].as_str().unwrap().starts_with("the plugin stores backups of only about"), "{tested}");
     assert_eq!(plugin(&[&words[..], &["--backup-bytes=40000000"]].concat()).code, 1);
 }
 
@@ -104,7 +104,7 @@ fn a_listing_that_ends_after_ten_objects_fails_the_test() {
     let component = golden_path("backup-s3");
     let grant = format!("--http=store={}", s3.url());
     let tested = plugin(&["test", component.to_str().unwrap(), "--config-json", CONFIG, &grant, "--backup-bytes=100"]);
-    assert!(tested.code == 1 && tested.err.contains("it lists only 10 of 101 backups"), "{tested:?}");
+    assert!(tested.code == 1 && tested.err.contains("the plugin lists only 10 of 101 backups"), "{tested:?}");
     let count = |method| s3.asked().iter().filter(|asked| asked.method == method).count();
     assert_eq!(count("PUT"), count("DELETE"));
 }

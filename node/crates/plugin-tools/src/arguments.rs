@@ -46,7 +46,7 @@ pub(super) enum PluginCommand {
     Builtins(super::builtins::BuiltinsArgs),
     /// Push a component to an OCI registry, with the credentials of `docker login`.
     Push(PushArgs),
-    /// Check that a component starts and answers deterministically.
+    /// Check that a component loads, and that repeated calls give the same answers.
     ///
     /// Each input goes to two new instances and to a reused one. The test fails if their answers differ. The plugin
     /// gets a temporary directory for each one that it requests and --files does not name.
@@ -70,8 +70,8 @@ pub(super) enum PluginCommand {
     Bench(BenchArgs),
     /// Run a compaction, quota or backup-schedule plugin on a virtual clock, within a member's safety limits.
     ///
-    /// Shows what happened, what the host held back, and the history, size, alarms and restore points over time. Fails
-    /// if a call fails.
+    /// Shows what happened, which actions the safety limits blocked, and the history, size, alarms and restore points
+    /// over time. Fails if a call fails.
     Simulate(Box<super::simulate::SimulateArgs>),
     /// Run a component on the requests of a recording, and show those that it decides differently.
     ///
@@ -80,7 +80,7 @@ pub(super) enum PluginCommand {
     /// Load a plugin into the cluster as a candidate, and wait until every member has prepared it.
     ///
     /// A plugin that is loaded already keeps its configuration, grants and limits, unless others are given. Shows the
-    /// diff, and tries the plugin without effects.
+    /// diff, and runs a preflight check, which has no effects.
     Load(Box<OnCluster<LoadArgs>>),
     /// Make the cluster match a policy file: plugins, configurations, grants, modes and the quota.
     ///
@@ -109,7 +109,7 @@ pub(super) enum PluginCommand {
     Activate(OnCluster<ActivateArgs>),
     /// Stop calling a plugin.
     ///
-    /// The history and the backups that it has kept are held, until you accept their loss.
+    /// The history and the backups that the plugin has kept are not deleted until you accept their loss.
     Off(OnCluster<OffArgs>),
     /// Replace the current revision with the previous one.
     Rollback(OnCluster<RollbackArgs>),
@@ -260,7 +260,7 @@ pub(super) struct ReplayArgs {
     /// configurations, and its verdicts are compared.
     #[arg(long, value_name = "FILE")]
     old_config: Option<PathBuf>,
-    /// The same as --old-config, inline.
+    /// The old component's configuration, inline.
     #[arg(long, value_name = "TEXT", conflicts_with = "old_config")]
     old_config_json: Option<String>,
     #[command(flatten)]
@@ -299,7 +299,8 @@ pub(super) struct LoadArgs {
     /// Refuse the component if its manifest has another name.
     #[arg(long)]
     pub(super) name: Option<String>,
-    /// Load it under this name, with a configuration, a mode and a history of its own (default: the manifest's).
+    /// Load the plugin under this name, with a configuration, a mode and a history of its own (default: the
+    /// manifest's).
     #[arg(long = "as", value_name = "NAME")]
     pub(super) alias: Option<String>,
     #[command(flatten)]
@@ -317,7 +318,7 @@ pub(super) struct LoadArgs {
     /// The component's Ed25519 signature, for members that require one.
     #[arg(long, value_name = "FILE")]
     pub(super) signature: Option<PathBuf>,
-    /// The time to wait for the members to prepare it, at most 600.
+    /// The time to wait for the members to prepare the plugin, at most 600.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = wait)]
     pub(super) wait: Duration,
     #[command(flatten)]
@@ -435,7 +436,7 @@ fn kind() -> impl TypedValueParser<Value = PolicyKind> {
 }
 
 fn reference(text: &str) -> Result<Reference, String> {
-    Reference::parse(text).unwrap_or_else(|| Err("it is not oci://REGISTRY/NAME:TAG".to_owned()))
+    Reference::parse(text).unwrap_or_else(|| Err("expected oci://REGISTRY/NAME:TAG".to_owned()))
 }
 
 #[cfg(test)]

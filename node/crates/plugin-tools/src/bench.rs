@@ -37,7 +37,10 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<()> {
         None => suggested_inputs(&prepared),
     };
     if inputs.is_empty() {
-        bail!("there are no inputs to call {} with", bench.tried.component.display());
+        bail!(
+            "there are no inputs to call {} with: use --recording with a file that has inputs for this plugin",
+            bench.tried.component.display()
+        );
     }
     let mut series = Vec::new();
     for (kind, is_warm) in [
@@ -136,7 +139,7 @@ struct Series {
 
 /// Runs the inputs in turn, until the call limit or the time limit.
 fn measure(prepared: &PreparedPlugin, inputs: &[&BenchInput], is_warm: bool) -> Result<Vec<Cost>> {
-    let describe = |failure: PluginFailure| anyhow!("the plugin has no answer: {failure}");
+    let describe = |failure: PluginFailure| anyhow!("the plugin call failed: {failure}");
     let mut costs = Vec::new();
     let mut seconds = 0.0;
     let mut warm = None;

@@ -44,8 +44,12 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<()> {
     if language == Some(Language::Js) && build.module.is_none() {
         bail!("a script needs no build: give its file to `kuorum plugin test` or `load`");
     }
-    let text = kuorum_base::files::text::read(&toml)
-        .with_context(|| format!("{}: a plugin's project has one, as `kuorum plugin new` writes it", toml.display()))?;
+    let text = kuorum_base::files::text::read(&toml).with_context(|| {
+        format!(
+            "can't read {} (name a plugin project with --path, or create one with `kuorum plugin new`)",
+            toml.display()
+        )
+    })?;
     let (manifest, section) =
         Manifest::parse_toml(&text).map_err(|problem| anyhow!("{}: {problem}", toml.display()))?;
     wildcard::check_manifest(&manifest);
@@ -94,7 +98,8 @@ pub(super) fn build(output: OutputFormat, build: &BuildArgs) -> Result<()> {
 fn compile(project: &Path, name: &str) -> Result<PathBuf> {
     if !project.join("Cargo.toml").is_file() {
         bail!(
-            "{} has no Cargo.toml, go.mod or app.py: for another language, say with --module where its core module is",
+            "{} has no Cargo.toml, go.mod or app.py: for another language, name the compiled core module with \
+             --module",
             project.display()
         );
     }
@@ -116,12 +121,7 @@ fn compile(project: &Path, name: &str) -> Result<PathBuf> {
     let output =
         cargo.stderr(Stdio::inherit()).output().context("cargo does not start: install Rust from rustup.rs")?;
     if !output.status.success() {
-        bail!(
-            "cargo did not build {} ({}); what it said is above{}",
-            project.display(),
-            output.status,
-            advice(project)
-        );
+        bail!("cargo did not build {} ({}); see its output above{}", project.display(), output.status, advice(project));
     }
     module_of(&String::from_utf8_lossy(&output.stdout))
         .with_context(|| format!("cargo built no module of {}: its Cargo.toml needs a [lib]", project.display()))
@@ -133,8 +133,9 @@ fn advice(project: &Path) -> String {
     let found = ["getrandom", "uuid"].into_iter().find(|name| locked.contains(&format!("name = \"{name}\"")));
     let advice = |name| {
         format!(
-            ". If it is about randomness or {name}: do not turn on a feature js or wasm_js, since a plugin has no \
-             JavaScript. Turn off the feature that needs randomness (`{}` shows it), and use the seed in a call's ctx",
+            ". If the error is about randomness or {name}: do not turn on the feature js or wasm_js, since a plugin \
+             has no JavaScript. Turn off the feature that needs randomness (`{}` shows it), and use the seed in a \
+             call's ctx",
             kuorum_base::command::Command::CargoFeatures { package: name }
         )
     };
@@ -176,7 +177,7 @@ mod tests {
         let project = tempfile::tempdir().unwrap();
         let path = |name: &str| project.path().join(name);
         let mut build = BuildArgs { path: project.path().to_owned(), out: None, module: None };
-        assert!(refusal(&build).contains("plugin.toml: a plugin's project has one"));
+        assert!(refusal(&build).contains("plugin.toml (name a plugin project with --path"));
         fs::write(path(MANIFEST), "name = \"a\"\nversion = 1\n").unwrap();
         assert!(refusal(&build).contains("plugin.toml: line 2: invalid type"), "{}", refusal(&build));
         fs::write(path(MANIFEST), "name = \"a\"\nversion = \"1\"\n").unwrap();

@@ -24,7 +24,7 @@ pub(super) fn show(output: OutputFormat, name: Option<&str>) -> Result<()> {
         }
         (None, OutputFormat::Table) => {
             output::headed_table(&["COMPONENT", "KIND", "DESCRIPTION"], described()?.into_iter().map(|(row, _)| row));
-            output::line("`kuorum plugin builtins NAME` prints the documentation of one");
+            output::line("`kuorum plugin builtins NAME` prints a plugin's documentation");
         }
         (None, OutputFormat::Json) => {
             output::json(&json!({ "builtins": described()?.into_iter().map(|(_, value)| value).collect::<Vec<_>>() }));

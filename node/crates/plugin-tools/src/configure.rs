@@ -86,9 +86,12 @@ pub(super) async fn configure(
     let command = |action| Command::Plugin { action, name };
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
-        (true, _) if run.dry_run => format!("stays; {DRY_RUN}"),
+        (true, _) if run.dry_run => format!("is unchanged; {DRY_RUN}"),
         (true, PluginMode::Enforce) if plan.change().risks_history() => {
-            format!("is enforced; `{}` goes back, but restores no history", command(PluginAction::Rollback))
+            format!(
+                "is enforced; `{}` undoes that, but does not restore compacted history",
+                command(PluginAction::Rollback)
+            )
         }
         (true, PluginMode::Enforce) => format!("is enforced; `{}` undoes that", command(PluginAction::Rollback)),
         (true, PluginMode::Shadow) => "is in shadow; to undo that, configure it again".to_owned(),

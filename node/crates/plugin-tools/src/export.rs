@@ -62,7 +62,7 @@ async fn download(connection: &mut MemberConnection, export: &ExportArgs) -> Res
         |serializable| PluginInspectRequest { name: name.clone(), serializable, ..PluginInspectRequest::default() };
     let plugin =
         connection.read(async |client, serializable| client.inspect(request(serializable)).await).await?.plugin;
-    let revision = choose(plugin.context("the answer holds no plugin")?, export.revision)?;
+    let revision = choose(plugin.context("the member's response has no plugin")?, export.revision)?;
     if export.signature_out.is_some() && revision.signature.is_empty() {
         bail!("revision {} of {name} is not signed: leave out --signature-out", revision.number);
     }
@@ -87,7 +87,8 @@ pub(super) async fn component_of(
     }
     if Sha256::digest(&component).as_slice() != revision.sha256 {
         bail!(
-            "{} sent other bytes than were loaded as revision {} of {name}, and nothing is written: try another member",
+            "{} sent a component that does not match the SHA-256 of revision {} of {name}, so nothing is written: try \
+             another member",
             connection.endpoint,
             revision.number
         );
@@ -132,7 +133,7 @@ fn write(
     }
     let places: Vec<PathBuf> = files.iter().map(|(file, _)| place_of(file)).collect();
     if let Some(twice) = places.iter().find(|place| places.iter().filter(|other| other == place).count() > 1) {
-        bail!("{} is named twice: give each part a file of its own", twice.display());
+        bail!("{} is named twice: give --out, --signature-out and --config-out different files", twice.display());
     }
     for (file, content) in &files {
         let written = match *file == Path::new(STDOUT) {

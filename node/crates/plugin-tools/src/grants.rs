@@ -35,8 +35,13 @@ impl GrantFlags {
         let server = |(name, url)| PluginHttpGrant { name, url, credentials: String::new() };
         let mut http: Vec<PluginHttpGrant> = self.http.iter().cloned().map(server).collect();
         for (name, entry) in &self.credentials {
-            let unknown =
-                || UsageError(format!("--credentials names the server '{}', and --http does not", redact(name)));
+            let unknown = || {
+                UsageError(format!(
+                    "--credentials names the server '{}', which no --http flag grants: add --http NAME=URL for that \
+                     server",
+                    redact(name)
+                ))
+            };
             http.iter_mut().find(|grant| grant.name == *name).ok_or_else(unknown)?.credentials.clone_from(entry);
         }
         let files = self.files.iter().cloned().map(|(name, directory)| PluginFilesGrant { name, directory }).collect();

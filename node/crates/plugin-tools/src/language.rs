@@ -112,7 +112,7 @@ impl Language {
         let status = command.envs([("GOOS", "wasip1"), ("GOARCH", "wasm"), ("CGO_ENABLED", "0")]).status();
         match status.with_context(|| format!("{program} does not start: install {needed} or newer"))? {
             status if status.success() => Ok(()),
-            status => bail!("{program} did not build {} ({status}); what it said is above", project.display()),
+            status => bail!("{program} did not build {} ({status}); see its output above", project.display()),
         }
     }
 }

@@ -103,11 +103,13 @@ impl Attempt<'_> {
             let (not_granted, external_not_granted) = self.not_granted(&content);
             if !not_granted.is_empty() {
                 let prefixes = output::prefixes_text(&not_granted);
-                output::say(&format!("{name} asks to read what it is not granted (--kv-read): {prefixes}"));
+                output::say(&format!("{name} asks to read prefixes that are not granted (add --kv-read): {prefixes}"));
             }
             if !external_not_granted.is_empty() && self.kinds.contains(&PolicyKind::BackupTarget) {
                 let names = external_not_granted.join(" ");
-                output::say(&format!("{name} asks for servers or directories that it is not granted: {names}"));
+                output::say(&format!(
+                    "{name} asks for servers or directories that are not granted (add --http or --files): {names}"
+                ));
             }
         }
         if self.load.run.dry_run {
@@ -133,9 +135,9 @@ impl Attempt<'_> {
         let preview = self.preview(connection, content, Some(revision)).await;
         let mut preview = preview.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
         let candidate = self.candidate(content).filter(|candidate| !plan::has_content(candidate, content));
-        preview
-            .warnings
-            .extend(candidate.map(|other| format!("it displaces the pending candidate, revision {}", other.number)));
+        preview.warnings.extend(
+            candidate.map(|other| format!("this load replaces the pending candidate, revision {}", other.number)),
+        );
         preview.show(self.output);
         let value = preview.add_to(self.show_changes(content), true);
         output::json_or_line(self.output, &value, &format!("{}: {DRY_RUN}", content.name));
@@ -153,7 +155,7 @@ impl Attempt<'_> {
         let preview = self.preview(connection, content, revision).await;
         if let Some(refusal) = preview.as_ref().err().filter(|_| !last.was_there) {
             let withdrawn = loading::withdraw(connection, self.state, &last.name, last.revision).await;
-            withdrawn.map_err(|error| anyhow!("{refusal:#}; it could not be taken back: {error:#}"))?;
+            withdrawn.map_err(|error| anyhow!("{refusal:#}; undoing the load failed too: {error:#}"))?;
         }
         let mut preview = preview?;
         if let Some(other) = self.candidate(content).filter(|other| other.number != last.revision) {
@@ -189,8 +191,8 @@ impl Attempt<'_> {
         let Self { load, manifest, .. } = self;
         let in_component = |problem: String| anyhow!("{}: {problem}", load.component);
         if let Some(name) = load.name.as_ref().filter(|name| **name != manifest.name) {
-            let problem = format!("the manifest names the plugin {}, and it was loaded as {name}", manifest.name);
-            return Err(in_component(format!("{problem}: --as gives it another name")));
+            let problem = format!("the manifest names the plugin {}, but --name is {name}", manifest.name);
+            return Err(in_component(format!("{problem}: to load it under another name, use --as")));
         }
         check_name(&content.name).map_err(anyhow::Error::msg)?;
         wildcard::check_manifest(manifest);
@@ -325,7 +327,7 @@ pub(super) async fn push(output: OutputFormat, push: &PushArgs) -> Result<()> {
     let interfaces = read_interfaces(&component).map_err(in_component)?;
     let pinned = registry::push(to, component, &manifest, &interfaces).await?;
     let value = json!({ "reference": to.to_string(), "pinned": pinned.to_string() });
-    output::json_or_line(output, &value, &format!("{to} is {pinned}"));
+    output::json_or_line(output, &value, &format!("pushed {to} as {pinned}"));
     Ok(())
 }
 

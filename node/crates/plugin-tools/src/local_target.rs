@@ -64,7 +64,10 @@ impl LocalTarget {
         let limits: PluginLimits = setup.limits.into();
         let (source, external) = match UrlTarget::of(path, &grants.open()?, &TrustedKeys::default())? {
             Some(_) if setup.config != ConfigFlags::default() || grants.granted != PluginOutside::default() => {
-                bail!("{} says all: leave out --config, --http, --credentials and --files", path.display());
+                bail!(
+                    "the URL {} has all settings of the target: leave out --config, --http, --credentials and --files",
+                    path.display()
+                );
             }
             Some(UrlTarget { source, external }) => {
                 let limits = RequestedLimits::set(limits.fuel, limits.memory_bytes, limits.deadline_ms);

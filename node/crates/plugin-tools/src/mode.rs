@@ -64,8 +64,8 @@ pub(super) async fn shadow(connection: &mut MemberConnection, output: OutputForm
         if let (None, Some(PluginRevision { number, .. })) = (revision, &plugin.current) {
             let mut preview = Preview::default();
             preview.warnings.push(format!(
-                "{name} has no candidate to put in shadow, and revision {number} stays enforced; to end that, add \
-                 --revision {number}"
+                "{name} has no candidate to put in shadow, and revision {number} stays enforced; to put that revision \
+                 in shadow, add --revision {number}"
             ));
             preview.show(output);
             change.show(&change.unchanged(), &preview);
@@ -131,7 +131,7 @@ fn refuse_second_rollback(plugin: &Plugin, epoch: u64) -> Result<()> {
     let number = |revision: &Option<PluginRevision>| revision.as_ref().map(|revision| revision.number);
     match (number(&plugin.current), number(&plugin.previous)) {
         (Some(current), Some(previous)) if previous > current => bail!(
-            "plugin {} is back at revision {current} already: to put revision {previous} in force again, add \
+            "plugin {} is already rolled back to revision {current}: to enforce revision {previous} again, add \
              --expected-epoch {epoch}",
             plugin.name
         ),
@@ -256,7 +256,8 @@ impl<'a> ModeChange<'a> {
         preview.warnings.extend(ended.zip(plugin.and_then(|plugin| plugin.candidate.as_ref())).map(
             |(ended, candidate)| {
                 format!(
-                    "`activate` would enforce the candidate, revision {}: add --revision {} to go back",
+                    "`activate` would enforce the candidate, revision {}: to enforce the same revision as before, add \
+                     --revision {}",
                     candidate.number, ended.number
                 )
             },

@@ -73,7 +73,7 @@ const QUOTA_MANIFEST: &str = r#"
 # Keys that the plugin may read, if an operator grants them.
 # kv_read = ["/limits/"]
 
-# Prefixes whose keys and bytes the plugin is told.
+# Prefixes whose key count and size the plugin gets.
 [quota]
 prefixes = []
 "#;
@@ -249,9 +249,10 @@ fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'
     let granted = if kind == PolicyKind::BackupTarget { " --files backups=DIR" } else { "" };
     let kind = kind.as_str();
     let readme = format!(
-        "# {name}\n\n{description}. A Kuorum plugin of the kind {kind}.\n\n`config.json` is a configuration of it, \
-         `plugin.toml` says what it is asked about and may do.\n\n```sh\n{test}\nkuorum plugin build\nkuorum plugin \
-         test {name}.wasm --config config.json\nkuorum plugin load {name}.wasm --config config.json{granted}\n```\n"
+        "# {name}\n\n{description}. A Kuorum plugin of the kind {kind}.\n\n`config.json` is an example configuration. \
+         `plugin.toml` says when the plugin is called, and what it may do.\n\n```sh\n{test}\nkuorum plugin \
+         build\nkuorum plugin test {name}.wasm --config config.json\nkuorum plugin load {name}.wasm --config \
+         config.json{granted}\n```\n"
     );
     let (manual, ignored) = match language {
         Language::Rust => ("REFERENCE", "/target\n"),

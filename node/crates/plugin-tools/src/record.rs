@@ -128,7 +128,9 @@ impl MemberStream<'_> {
                     Err(status) if is_auth_error(&status) => {
                         let again = open(self.members, endpoint, self.request).await;
                         self.stream = Some(again.context("the recording ends early, with the rights of its user")?);
-                        output::say(&format!("logged in again at {endpoint}; requests of this moment may be missing"));
+                        output::say(&format!(
+                            "logged in again at {endpoint}; requests during the login may be missing"
+                        ));
                         continue;
                     }
                     Ok(None) | Err(_) => output::say(&format!("lost the connection to {endpoint}; reconnecting")),
@@ -196,7 +198,7 @@ fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, roo
         OutputFormat::Table => output::line(&format!("{path}: {} requests, {} bytes", counts.requests, file.bytes)),
     }
     if room == Room::Exhausted {
-        output::say(&format!("{path} has reached --max-bytes, and holds nothing that came later"));
+        output::say(&format!("{path} has reached --max-bytes, so the recording stopped early"));
     }
     if left_out > 0 {
         output::say(&format!("{left_out} requests are missing, because they came faster than they could be sent"));

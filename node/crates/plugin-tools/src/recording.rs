@@ -117,9 +117,12 @@ impl RecordingReader {
         let bytes = (MAGIC.len() + VERSION.len()) as u64;
         file.by_ref().take(bytes).read_to_end(&mut prefix).with_context(|| shown.to_string())?;
         match prefix.strip_prefix(MAGIC.as_bytes()) {
-            None => bail!("{shown} is no recording: kuorum plugin record makes one"),
+            None => bail!("{shown} is not a recording: make one with `kuorum plugin record`"),
             Some(version) if version != VERSION.as_bytes() => {
-                bail!("{shown} is a recording of another release, which this one can't read")
+                bail!(
+                    "{shown} is a recording of another release, which this release can't read: record again with this \
+                     binary"
+                )
             }
             Some(_) => Ok(Self { path: path.to_owned(), file, offset: bytes, is_truncated: false }),
         }
@@ -251,14 +254,14 @@ mod tests {
             corrupt[offset] ^= 1;
             let refusal = refused(&corrupt);
             let expected = match offset {
-                _ if offset < MAGIC.len() => "is no recording",
+                _ if offset < MAGIC.len() => "is not a recording",
                 _ if offset < MAGIC.len() + VERSION.len() => "of another release",
                 _ => "is corrupt at byte ",
             };
             assert!(refusal.contains(expected), "{offset}: {refusal}");
         }
-        assert!(refused(b"").contains("is no recording"));
-        assert!(refused(b"{}").contains("is no recording"));
+        assert!(refused(b"").contains("is not a recording"));
+        assert!(refused(b"{}").contains("is not a recording"));
         assert!(RecordingWriter::create(&path, 1).is_err(), "a file that is there is left alone");
     }
 

@@ -41,10 +41,13 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<ExitCo
     if summary.is_truncated {
         let path = replay.recording.display();
         let requests = summary.counts.requests;
-        output::say(&format!("{path} is cut off. The {requests} requests before the cut are asked about"));
+        output::say(&format!("{path} is truncated. Only its first {requests} requests are replayed"));
     }
     if summary.counts.left_out > 0 {
-        output::say(&format!("the recording lacks {} requests, which came too fast for it", summary.counts.left_out));
+        output::say(&format!(
+            "{} requests are missing from the recording, because they came too fast",
+            summary.counts.left_out
+        ));
     }
     let has_keys = summary.counts.keys > 0;
     let host = LocalHost::start(summary.keys)?;
@@ -252,12 +255,14 @@ impl Comparison<'_> {
         } = self.counts;
         if failed_open > 0 {
             output::say(&format!(
-                "the new plugin had no answer to {failed_open} requests, and its manifest lets them pass then"
+                "the new plugin failed on {failed_open} requests. A member would allow them, since the manifest has \
+                 on_failure = \"open\""
             ));
         }
         if truncated > 0 {
             output::say(&format!(
-                "the recording lacks values of {truncated} requests. The plugin saw zero bytes instead"
+                "the values of {truncated} requests are missing or truncated in the recording. The plugin saw zeros in \
+                 their place"
             ));
         }
         if uncounted > 0 {

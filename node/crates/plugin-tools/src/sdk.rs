@@ -38,7 +38,7 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
         output::json_or_line(
             output,
             &json!({ "sdk": copy, "is_used": true }),
-            &format!("{copy}: the SDK of this binary"),
+            &format!("{copy}: wrote the SDK of this binary"),
         );
         return Ok(());
     }
@@ -58,9 +58,9 @@ pub(super) fn update(output: OutputFormat, SdkArgs { path: project }: &SdkArgs) 
     let is_used =
         [format!("\"{DIRECTORY}\""), format!("\"./{DIRECTORY}\"")].iter().any(|path| package_text.contains(path));
     let text = match is_used {
-        true => format!("{}: the SDK of this binary", copy.display()),
+        true => format!("{}: wrote the SDK of this binary", copy.display()),
         false => format!(
-            "{}: the SDK of this binary. To use it, write in {}: {SDK} = {{ path = \"{DIRECTORY}\" }}",
+            "{}: wrote the SDK of this binary. To use it, write in {}: {SDK} = {{ path = \"{DIRECTORY}\" }}",
             copy.display(),
             package.display()
         ),

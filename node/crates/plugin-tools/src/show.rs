@@ -138,7 +138,7 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
     let PluginInspectResponse { policy_epoch, plugin, members, standings: statuses, member_id, decision, history } =
         response;
     let history = tail::history_of(history);
-    let plugin = plugin.context("the answer holds no plugin")?;
+    let plugin = plugin.context("the member's response has no plugin")?;
     if output == OutputFormat::Json {
         let member = |member: &PluginMember| {
             json!({
@@ -171,18 +171,18 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
         output::line(&format!("{kind} state, from revision {revision} at {}: {json}", date::text(*at_ms)));
     }
     if plugin.are_notices_paused {
-        output::line("its notices are paused since a restore, until it is activated again");
+        output::line("notices are paused after a restore: to resume them, activate the plugin again");
     }
     if let Some(decision) = decision {
         output::line(&decision_text(&decision));
     }
     if !history.lines.is_empty() {
-        output::line("recent decisions and log lines, the last first; `tail --since` has more");
+        output::line("recent decisions and log lines, newest first; `tail --since` has more");
         history.lines.iter().rev().for_each(|line| output::line(&format!("  {}", tail::as_text(line))));
     }
     history.gaps.iter().for_each(|gap| output::line(&format!("note: {gap}")));
     if !plugin.changes.is_empty() {
-        output::line("changes, the last first");
+        output::line("changes, newest first");
         output::table(plugin.changes.iter().rev().map(change_row).collect());
     }
     Ok(())

@@ -115,8 +115,8 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
         let done = span_text(end_ms - start_ms);
         let wanted = span_text(args.period.0);
         output::say(&format!(
-            "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the bound on the work of \
-             one run: shorten --for, or have the plugin called less often"
+            "kuorum plugin simulate: stopped after {done} of {wanted} and {calls} calls, at the work limit of one \
+             simulation: shorten --for, or make the plugin ask for longer pauses between calls"
         ));
     }
     output::warn(&outcome.warnings);

@@ -41,7 +41,7 @@ pub(super) async fn tail(
             Err(status) => return Err(connection.error_of(&status)),
         }
         lines = connection.call(async |client| client.tail(request.clone()).await).await?;
-        output::say("logged in again; lines of this moment may be missing");
+        output::say("logged in again; lines during the login may be missing");
     }
 }
 

@@ -26,7 +26,8 @@ const EXCESS_BYTES: u64 = 4 << 20;
 /// The memory limit under which a plugin with twice as much or more is tried first, to keep the test short.
 const LOWERED_MEMORY_BYTES: u64 = 32 << 20;
 const STREAM_ADVICE: &str = "Do not keep a backup in memory: stream it with the SDK's host::http_stream, or store it \
-    in parts with backup_target::Parts. Those are Rust's. A target in Python can't take more than its memory.";
+                             in parts with backup_target::Parts. Both are in the Rust SDK. A target in Python can't \
+                             store a backup that is larger than its memory.";
 const SERVER_ADVICE: &str = "Check the size limits of its storage, or store parts with the SDK's backup_target::Parts.";
 
 #[derive(Args, Debug)]
@@ -100,8 +101,10 @@ impl LargeBackup {
             // The failure is what the author needs to know, and a failed cleanup adds nothing to it.
             prepared.remove_backup(&backup.id).ok();
             let limit = match backup.written {
-                written if written < bytes => format!("it holds backups of only about {}", whole_mebibytes(written)),
-                _ => format!("it fails on a backup of {}", whole_mebibytes(bytes)),
+                written if written < bytes => {
+                    format!("the plugin stores backups of only about {}", whole_mebibytes(written))
+                }
+                _ => format!("the plugin fails on a backup of {}", whole_mebibytes(bytes)),
             };
             let advice = if backup.has_run_out { STREAM_ADVICE } else { SERVER_ADVICE };
             format!("{limit}, with {} of memory. {advice} The cause: {cause}", whole_mebibytes(memory_bytes))
@@ -120,7 +123,9 @@ impl LargeBackup {
     pub(super) fn text(&self) -> Option<String> {
         let backup = whole_mebibytes(self.bytes);
         let memory = whole_mebibytes(self.memory_bytes);
-        self.problem.is_none().then(|| format!("a backup of {backup} goes through {memory} of memory, and comes back"))
+        self.problem
+            .is_none()
+            .then(|| format!("stored and read back a backup of {backup}, with a memory limit of {memory}"))
     }
 
     pub(super) fn json(&self) -> Value {
@@ -159,16 +164,17 @@ impl TestBackup {
     fn store(&mut self, prepared: &PreparedPlugin) -> Result<()> {
         let checked = self.store_and_read(prepared).map_err(|failure| {
             self.has_run_out = !matches!(failure, PluginFailure::Transient { .. } | PluginFailure::Permanent(_));
-            anyhow!("it can't keep a backup: {failure}")
+            anyhow!("the plugin can't store a backup: {failure}")
         })?;
         checked.map_err(anyhow::Error::msg)
     }
 
     fn remove(&self, prepared: &PreparedPlugin) -> Result<()> {
         let removed = prepared.remove_backup(&self.id);
-        removed.map_err(|failure| anyhow!("it takes a backup and gives it back, and can't delete it: {failure}"))?;
-        let is_listed = self.is_listed(prepared).map_err(|failure| anyhow!("it can't keep a backup: {failure}"))?;
-        ensure!(!is_listed, "it lists a backup that was removed");
+        removed.map_err(|failure| anyhow!("the plugin stores and returns a backup, but can't delete it: {failure}"))?;
+        let is_listed =
+            self.is_listed(prepared).map_err(|failure| anyhow!("the plugin can't store a backup: {failure}"))?;
+        ensure!(!is_listed, "the plugin lists a backup that was removed");
         Ok(())
     }
 
@@ -183,19 +189,19 @@ impl TestBackup {
             upload.write(chunk)?;
             hash.update(chunk);
             if self.written == 0 && self.is_listed(prepared)? {
-                return Ok(Err("it lists a backup that is not finished"));
+                return Ok(Err("the plugin lists a backup that is not finished"));
             }
             self.written += chunk.len() as u64;
         }
         let sha256: [u8; 32] = hash.finalize().into();
         upload.finish(&sha256)?;
         if !self.is_listed(prepared)? {
-            return Ok(Err("it does not list a backup that is finished"));
+            return Ok(Err("the plugin does not list a backup that is finished"));
         }
         Ok(if self.hash_of_download(prepared)? == sha256 {
             Ok(())
         } else {
-            Err("a backup comes back as something else")
+            Err("the plugin returns other bytes than were stored in a backup")
         })
     }
 

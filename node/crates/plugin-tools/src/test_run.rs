@@ -69,7 +69,7 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     wildcard::check_manifest(&manifest);
     if target.backup_bytes.is_some() && !kinds.contains(&PolicyKind::BackupTarget) {
-        return Err(anyhow!("{shown} is no backup target: leave out --backup-bytes"));
+        return Err(anyhow!("{shown} is not a backup target: leave out --backup-bytes"));
     }
     let cases = match &test.questions {
         None => TestCases::suggested(&manifest, &kinds),
@@ -323,15 +323,14 @@ impl CaseResult {
         }
         if self.warm.text != first.text {
             return Some(format!(
-                "it depends on what was asked before: \"{}\" in a new instance, and \"{}\" in one that was asked \
-                 before",
+                "the answer depends on earlier calls: \"{}\" in a new instance, and \"{}\" in a reused one",
                 first.text, self.warm.text
             ));
         }
         match &self.expect {
             Some(expected) if first.text == NOT_PLAIN && expected == "allow" => None,
             Some(expected) if !meets(&first.text, expected) => {
-                Some(format!("\"{expected}\" was expected, and the answer is \"{}\"", first.text))
+                Some(format!("\"{expected}\" was expected, but the answer is \"{}\"", first.text))
             }
             None if first.failed => Some(first.text.clone()),
             Some(_) | None => self.state_problem(),
@@ -346,7 +345,7 @@ impl CaseResult {
             }
         }
         let expected = self.expect_state.as_ref().filter(|expected| *expected != state)?;
-        Some(format!("the state {expected} was expected, and it is {state}"))
+        Some(format!("the state {expected} was expected, but the state is {state}"))
     }
 
     fn json(&self) -> Value {
@@ -446,10 +445,10 @@ fn report(
 }
 
 fn show(manifest: &Manifest, large_backup: Option<&LargeBackup>, results: &[CaseResult], passed: bool) {
-    output::line(&format!("{} {} starts, and takes its configuration", manifest.name, manifest.version));
+    output::line(&format!("{} {} loads, and accepts its configuration", manifest.name, manifest.version));
     if let Some(large_backup) = large_backup.filter(|_| passed) {
         large_backup.text().iter().for_each(|text| output::line(text));
-        output::line("it takes a backup, lists it, gives it back as it was, and forgets it");
+        output::line("the plugin stores, lists, returns and deletes backups correctly");
     }
     if results.is_empty() {
         return;
@@ -464,7 +463,7 @@ fn show(manifest: &Manifest, large_backup: Option<&LargeBackup>, results: &[Case
     }
     output::headed_table(&head, rows.into_iter());
     if passed {
-        output::line("new instances and one that was asked before answer alike");
+        output::line("repeated calls give the same answers");
     }
 }
 

@@ -188,7 +188,7 @@ fn has_debian() -> bool {
 fn find_or_build_sysroot() -> Result<PathBuf> {
     let cache = cache_dir()?;
     let version = output_of(Command::new(DEBIAN_RUSTC).arg("-vV"));
-    let version = version.with_context(|| format!("{DEBIAN_RUSTC} does not tell its version"))?;
+    let version = version.with_context(|| format!("{DEBIAN_RUSTC} does not report its version"))?;
     let compiler = short_hash(&Sha256::new().chain_update(version).chain_update(LIBRARY_BUILD).finalize());
     fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     for entry in fs::read_dir(&cache).with_context(|| cache.display().to_string())? {
@@ -209,7 +209,7 @@ fn find_or_build_sysroot() -> Result<PathBuf> {
     });
     // If the build directory stays, it does no harm: the next build uses another name.
     fs::remove_dir_all(&building).ok();
-    built.context("Rust's standard library for wasm32-unknown-unknown")
+    built.context("can't build Rust's standard library for wasm32-unknown-unknown")
 }
 
 fn cache_dir() -> Result<PathBuf> {
@@ -244,7 +244,7 @@ fn build_library(directory: &Path) -> Result<PathBuf> {
         .status()
         .context("cargo does not start")?;
     if !status.success() {
-        bail!("cargo did not build it ({status}); what it said is above");
+        bail!("cargo failed ({status}); see its output above");
     }
     let libraries = directory.join("sysroot").join(LIBRARIES);
     fs::create_dir_all(&libraries)?;

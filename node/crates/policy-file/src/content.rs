@@ -74,7 +74,7 @@ pub async fn fetch(location: &ComponentLocation) -> Result<(Bytes, String)> {
         ComponentLocation::File(path) => Ok((read(path)?, String::new())),
         ComponentLocation::Registry(reference) => {
             let (component, pinned) = registry::pull(reference).await?;
-            output::say(&format!("{reference} is {pinned}"));
+            output::say(&format!("pulled {reference} as {pinned}"));
             Ok((component, pinned.to_string()))
         }
     }

@@ -101,7 +101,7 @@ impl Change<'_> {
                         && (plan::config_value(&old.config) != plan::config_value(config) || old.outside != *outside)
                     {
                         warnings
-                            .push(format!("if {name} now stores elsewhere, later restores must name the new place"));
+                            .push(format!("if {name} now stores elsewhere, later restores must name the new location"));
                     }
                     continue;
                 }
@@ -112,8 +112,8 @@ impl Change<'_> {
             let has_tail = self.state.facts.as_ref().and_then(|facts| facts.has_backup_tail);
             if kind == PolicyKind::BackupTarget && has_tail == Some(false) {
                 warnings.push(format!(
-                    "{name} gets no tail, so a restore lacks the writes since the last backup: start the members with \
-                     --backup-tail-interval"
+                    "{name} gets no backup tail, so a restore loses the writes since the last backup: start the \
+                     members with --backup-tail-interval"
                 ));
             }
         }
@@ -126,15 +126,16 @@ impl Change<'_> {
         let has_target = has_target_flag || self.after.decider(PolicyKind::BackupTarget).is_some();
         match kind {
             PolicyKind::Compaction => Some(format!(
-                "--auto-compaction-retention, which keeps {}; that flag then applies only from \
-                 {FALLBACK_QUOTA_PERCENT}% of the quota on",
+                "--auto-compaction-retention, which keeps {}; that flag then applies only when \
+                 {FALLBACK_QUOTA_PERCENT}% of the quota is in use",
                 self.auto_compaction()?
             )),
             PolicyKind::BackupSchedule if has_target => {
                 Some("--backup-interval, --backup-full-interval and --backup-keep".to_owned())
             }
             PolicyKind::BackupTarget if has_target_flag => Some(
-                "--backup-to or --backup-dir; that place gets no new backups, so restore from the plugin's".to_owned(),
+                "--backup-to or --backup-dir; that target gets no new backups, so restore from the plugin's target"
+                    .to_owned(),
             ),
             PolicyKind::BackupSchedule | PolicyKind::BackupTarget | PolicyKind::Quota | PolicyKind::Admission => None,
         }
@@ -204,13 +205,13 @@ fn lost_receivers(before: &InForce, new: &PluginLoad) -> Vec<String> {
 
 fn end_of(kind: PolicyKind) -> &'static str {
     match kind {
-        PolicyKind::Admission => "the writes that it refused pass",
+        PolicyKind::Admission => "writes that it refused are now allowed",
         PolicyKind::Compaction => "only --auto-compaction-retention compacts",
         PolicyKind::Quota => "its prefix limits and its alarm end",
-        PolicyKind::BackupSchedule => "members delete new backups when those are older than their --backup-keep",
+        PolicyKind::BackupSchedule => "members delete new backups once they are older than --backup-keep",
         PolicyKind::BackupTarget => {
-            "only members with --backup-to or --backup-dir take backups, and the retention in force applies to \
-             those that are there; that target is not tried, so run `kuorum backup now`"
+            "only members with --backup-to or --backup-dir take backups, and the current retention applies to the \
+             backups in that target; to check that target, run `kuorum backup now`"
         }
     }
 }
@@ -223,7 +224,7 @@ fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<
     }
     let backups = if count > 1 { format!("{count} backups") } else { "backups".to_owned() };
     let kept = sides[0].map_or_else(
-        || "so far stay for their --backup-keep, or".to_owned(),
+        || "taken so far stay for their --backup-keep, or".to_owned(),
         |old| format!("that {} has kept stay", old.name),
     );
     let unless = match state.level().require(Feature::BackupCatalog) {
@@ -243,8 +244,8 @@ fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, kind
         && unmatched::names_users(&plan::config_value(&content.config))
     {
         warnings.push(format!(
-            "{name} has rules about users or roles, but authentication is off, so no client has any: run `etcdctl auth \
-             enable`"
+            "{name} has rules about users or roles, but authentication is off, so no client has a user or a role: run \
+             `etcdctl auth enable`"
         ));
     }
     let has_target = facts.has_backup_dir

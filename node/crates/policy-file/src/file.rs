@@ -143,7 +143,8 @@ impl Source<'_> {
         let server = |(name, url)| PluginHttpGrant { name, url, credentials: String::new() };
         let mut http: Vec<PluginHttpGrant> = table.http.into_iter().map(server).collect();
         for (server, entry) in table.credentials {
-            let unknown = format!("credentials names the server {:?}, and http does not", server.get_ref());
+            let unknown =
+                format!("credentials names the server {:?}, which is not in the table http", server.get_ref());
             let grant = http.iter_mut().find(|grant| grant.name == *server.get_ref());
             grant.ok_or_else(|| self.error(&server, &unknown))?.credentials = entry;
         }
@@ -208,7 +209,7 @@ fn quota_size(value: &toml::Value) -> Result<QuotaSize, String> {
 
 fn config_json(config: &toml::Value) -> Result<String, &'static str> {
     if !config.is_table() {
-        return Err("config is a table; name a JSON file with config_file");
+        return Err("config must be a table; to use a JSON file, name it with config_file");
     }
     json_of(config).map(|value| value.to_string())
 }
@@ -218,9 +219,11 @@ fn json_of(value: &toml::Value) -> Result<Value, &'static str> {
         toml::Value::String(text) => text.as_str().into(),
         toml::Value::Integer(number) => (*number).into(),
         toml::Value::Float(number) if number.is_finite() => (*number).into(),
-        toml::Value::Float(_) => return Err("config has nan or inf, which JSON lacks"),
+        toml::Value::Float(_) => return Err("config has nan or inf, which JSON does not support"),
         toml::Value::Boolean(flag) => (*flag).into(),
-        toml::Value::Datetime(_) => return Err("config has a date or a time, which JSON lacks: put it in quotes"),
+        toml::Value::Datetime(_) => {
+            return Err("config has a date or a time, which JSON does not support: put it in quotes");
+        }
         toml::Value::Array(items) => Value::Array(items.iter().map(json_of).collect::<Result<_, _>>()?),
         toml::Value::Table(table) => {
             let fields = table.iter().map(|(key, value)| json_of(value).map(|value| (key.clone(), value)));
@@ -275,7 +278,7 @@ mod tests {
             ("kv_read = [\"a\",\n\"hex:61\"]", "line 5: kv_read has \"a\" twice"),
             ("limits.fuel = 0", "line 4: invalid value"),
             ("credentials.s = \"key\"", "line 4: credentials names the server \"s\""),
-            ("config = \"c.json\"", "line 4: config is a table"),
+            ("config = \"c.json\"", "line 4: config must be a table"),
             ("config = {}\nconfig_file = \"c.json\"", "line 4: give config or config_file"),
             ("config.at = 03:00:00", "line 4: config has a date or a time"),
             ("config.max = nan", "line 4: config has nan"),

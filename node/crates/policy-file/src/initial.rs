@@ -35,7 +35,7 @@ impl InitialPolicies {
         }
         policies::try_out(policies.plugins.iter(), Some(external))?;
         for warning in policies.plugins.iter().flat_map(|wanted| &wanted.warnings) {
-            warn!("an initial plugin lacks a grant", problem = warning.as_str());
+            warn!("an initial plugin is missing a grant", problem = warning.as_str());
         }
         Ok(Self(policies))
     }
@@ -59,7 +59,7 @@ impl InitialPolicies {
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
             let rollout = Rollout { flags, before_step, on_preview: &|_| () };
             for warning in rollout.run(&mut connection, &self.0, &plan).await?.preview.warnings {
-                warn!("an initial policy may not do what it seems to", problem = warning);
+                warn!("an initial policy may not work as intended", problem = warning);
             }
             Ok(())
         })

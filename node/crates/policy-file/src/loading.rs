@@ -93,7 +93,7 @@ pub async fn load(
         }
         last = Some(next);
     }
-    last.context("the member ended the answer before it said anything")
+    last.context("the member closed the response without a result of the load: run the command again")
 }
 
 /// Takes back the load of a revision, so that the plugin is as in `before`.

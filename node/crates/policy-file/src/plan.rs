@@ -125,7 +125,7 @@ impl<'a> Plan<'a> {
         }
         if quota.and_then(|size| size.bytes).is_some_and(|bytes| bytes <= state.db_bytes) {
             let size = units::size_text(state.db_bytes);
-            warnings.push(format!("the database has {size} already: with this quota, writes are refused"));
+            warnings.push(format!("the database uses {size} already: with this quota, writes are refused"));
         }
         if let (None, Some(bytes)) = (policies.quota, state.quota.bytes) {
             warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
@@ -289,13 +289,14 @@ pub fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Res
 /// Refuses to take anything away on the word of a file that may have been cut off.
 pub fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     if let (Some(doubt), Some(first)) = (&policies.doubt, Plan::of(policies, state, unnamed).removed().first()) {
-        bail!("--prune would remove {}, but the file may have been cut off: {doubt}", first.name);
+        bail!("--prune would remove {}, but the file may be truncated: {doubt}", first.name);
     }
     for wanted in policies.plugins.iter().filter(|wanted| !wanted.has_config) {
         let revision = state.get(&wanted.content.name).and_then(leading_revision);
         if revision.is_some_and(|revision| config_value(&revision.config) != config_value(&wanted.content.config)) {
             bail!(
-                "{}: it has a configuration, and the file gives none: write `config = {{}}` to clear it",
+                "{}: the loaded plugin has a configuration, but the file gives none: write `config = {{}}` to clear \
+                 it",
                 wanted.place
             );
         }

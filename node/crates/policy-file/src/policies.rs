@@ -85,7 +85,8 @@ impl WantedPlugin {
         let entry = match <[PluginEntry; 1]>::try_from(entries) {
             Ok([entry]) => entry,
             Err(entries) => bail!(
-                "{} has {} plugins with this component: name a policy file that has one, by --restore-settings",
+                "{} has {} plugins with this component: use --restore-settings with a policy file that has exactly \
+                 one",
                 path.display(),
                 entries.len()
             ),
@@ -93,7 +94,7 @@ impl WantedPlugin {
         let place = entry.place.clone();
         let plugin = Self::read(entry).await.context(place)?;
         if !plugin.kinds.contains(&PolicyKind::BackupTarget) {
-            bail!("{}: it is no backup target", plugin.place);
+            bail!("{}: the plugin is not a backup target", plugin.place);
         }
         Ok(plugin)
     }
@@ -163,12 +164,15 @@ fn missing_grants(
     let mut warnings = Vec::new();
     if !prefixes.is_empty() {
         warnings.push(format!(
-            "{name} asks to read what it is not granted (kv_read): {}",
+            "{name} asks to read prefixes that are not granted (add kv_read): {}",
             output::prefixes_text(&prefixes)
         ));
     }
     if !external.is_empty() && kinds.contains(&PolicyKind::BackupTarget) {
-        warnings.push(format!("{name} asks for servers or directories that it is not granted: {}", external.join(" ")));
+        warnings.push(format!(
+            "{name} asks for servers or directories that are not granted (add http or files): {}",
+            external.join(" ")
+        ));
     }
     warnings
 }
@@ -234,8 +238,8 @@ pub fn try_out_url(url: &str, target: &UrlTarget) -> Result<()> {
     }
 }
 
-/// Checks plugins on a [`PreflightHost`]. A member passes its `external`. A command passes none, and uses the user's cache
-/// of compiled code, since the script engine takes seconds to compile.
+/// Checks plugins on a [`PreflightHost`]. A member passes its `external`. A command passes none, and uses the user's
+/// cache of compiled code, since the script engine takes seconds to compile.
 pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Option<&ExternalConfig>) -> Result<()> {
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {

@@ -25,7 +25,7 @@ const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct PreflightFlags {
-    /// Proceed even if a plugin fails its trial, or changes its kind.
+    /// Proceed even if a plugin fails its preflight check, or changes its kind.
     #[arg(long)]
     pub force: bool,
 }
@@ -72,7 +72,7 @@ impl Subject {
     pub(crate) async fn try_on(self, connection: &MemberConnection, flags: PreflightFlags) -> Result<Tried> {
         let PluginTrialResponse { plans, warnings, objections, may_load, existing_keys } =
             self.ask(connection).await.unwrap_or_else(|error| PluginTrialResponse {
-                objections: vec![format!("it could not be tried: {error:#}")],
+                objections: vec![format!("the preflight check could not run: {error:#}")],
                 ..PluginTrialResponse::default()
             });
         let Self { name, revision, failure_policy, place } = self;
@@ -86,9 +86,9 @@ impl Subject {
                 TriedRevision::Unloaded(..) => "the new revision".to_owned(),
             };
             let place = place.map(|place| format!("{place}: ")).unwrap_or_default();
-            bail!("{place}{which} of {name} is refused: {}; --force goes on all the same", objections.join("; "));
+            bail!("{place}{which} of {name} is refused: {}; to proceed anyway, add --force", objections.join("; "));
         }
-        let later = if is_deferred { "; while that lasts, only --force enforces it" } else { "" };
+        let later = if is_deferred { "; until that is fixed, enforcing the plugin needs --force" } else { "" };
         let warnings = objections.iter().map(|text| named(text) + later).chain(warnings.iter().map(named)).collect();
         Ok(Tried { is_forced: is_objected, name, plans, existing_keys, warnings })
     }
@@ -110,7 +110,8 @@ impl Subject {
                 connection.call_if_known(async |client| client.try_upload(parts).await).await?
             }
         };
-        let untried = || vec!["it could not be tried, since the member that was asked runs an older build".to_owned()];
+        let untried =
+            || vec!["the preflight check was skipped, since the member that was asked runs an older build".to_owned()];
         Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: untried(), ..PluginTrialResponse::default() }))
     }
 }
@@ -120,8 +121,12 @@ impl Tried {
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for plan in &self.plans {
-            let held =
-                if plan.delete.is_empty() { "" } else { "; any that an earlier rule has kept wait for your consent" };
+            let held = if plan.delete.is_empty() {
+                ""
+            } else {
+                "; backups that an earlier schedule has kept are deleted only after `kuorum backup now \
+                 --accept-retention`"
+            };
             lines.push(format!("{} would first {}{held}", self.name, plan.text));
             if let Some(before) = &plan.before {
                 lines.push(format!("  before: {}", before.text));

@@ -65,7 +65,7 @@ impl Reference {
     /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
     pub fn parse(text: &str) -> Option<Result<Self, String>> {
         let address = text.strip_prefix(SCHEME)?;
-        Some(Self::read(address).ok_or_else(|| "it is not oci://REGISTRY/NAME:TAG".to_owned()))
+        Some(Self::read(address).ok_or_else(|| "expected oci://REGISTRY/NAME:TAG".to_owned()))
     }
 
     fn read(address: &str) -> Option<Self> {
@@ -122,16 +122,16 @@ pub(crate) async fn pull(reference: &Reference) -> Result<(Bytes, Reference)> {
     if let Version::Digest(requested) = &reference.version
         && *requested != digest
     {
-        bail!("{reference}: the registry sent something else, with the digest {digest}");
+        bail!("{reference}: the registry sent a different manifest, with the digest {digest}");
     }
     let image: ImageManifest =
-        serde_json::from_slice(&manifest).with_context(|| format!("{reference}: the manifest"))?;
+        serde_json::from_slice(&manifest).with_context(|| format!("{reference}: the image manifest is not valid"))?;
     if image.media_type.as_deref() == Some(INDEX) {
         bail!("{reference} is a list of images: name one of them by its digest");
     }
     let mut components = image.layers.into_iter().filter(|layer| layer.media_type == COMPONENT);
     let (Some(layer), None) = (components.next(), components.next()) else {
-        bail!("{reference} is no plugin: it needs exactly one layer of the type {COMPONENT}");
+        bail!("{reference} is not a plugin: the image needs exactly one layer of the type {COMPONENT}");
     };
     if layer.size > COMPONENT_BYTES_MAX {
         bail!("{reference}: the component has {} bytes, and {COMPONENT_BYTES_MAX} are allowed", layer.size);
@@ -269,7 +269,7 @@ fn location(response: &RegistryResponse) -> Result<Uri> {
     let from = &response.url;
     let address = response.headers.get(hyper::header::LOCATION).and_then(|address| address.to_str().ok());
     let address = address.with_context(|| format!("{from}: the response has no Location header"))?;
-    let (scheme, host) = from.scheme_str().zip(from.authority()).context("a URL without a host")?;
+    let (scheme, host) = from.scheme_str().zip(from.authority()).context("the URL has no host")?;
     let (folder, _) = from.path().rsplit_once('/').unwrap_or_default();
     let whole = match address {
         _ if address.starts_with("http://") || address.starts_with("https://") => address.to_owned(),
@@ -278,7 +278,7 @@ fn location(response: &RegistryResponse) -> Result<Uri> {
         _ if address.starts_with('?') => format!("{scheme}://{host}{}{address}", from.path()),
         _ => format!("{scheme}://{host}{folder}/{address}"),
     };
-    whole.parse().with_context(|| format!("{from} leads to {whole:?}"))
+    whole.parse().with_context(|| format!("{from} redirects to {whole:?}, which is not a valid URL"))
 }
 
 #[cfg(test)]
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(Reference::parse("guard.wasm"), None);
         for wrong in ["", "a", "a/", "a/B", "a/b:", "a/b:c/d", "a/b@sha256:0", "a/b@c", "a/../b", "u@a/b", "a//b"] {
             let refusal = Reference::parse(&format!("{SCHEME}{wrong}")).expect("it has the scheme").unwrap_err();
-            assert!(refusal.contains("is not oci://REGISTRY/NAME:TAG"), "{wrong}");
+            assert!(refusal.contains("expected oci://REGISTRY/NAME:TAG"), "{wrong}");
         }
     }
 

@@ -25,7 +25,7 @@ use super::preflight::PreflightFlags;
 use super::{diff, loading};
 use crate::preview::Preview;
 
-const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them again";
+const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them, and run the command again";
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
@@ -56,7 +56,7 @@ impl RolloutFlags {
         let mut preview = Preview::of(connection, &plan.change(), plan.subjects(&[]), self.preflight).await?;
         if !self.allow_missing_members && plan.plugins.iter().any(PluginPlan::needs_load) {
             let waits = |name| {
-                format!("member {name} does not answer; without a voter, the change needs --allow-missing-members")
+                format!("member {name} does not answer; if it is a voter, the change needs --allow-missing-members")
             };
             preview.warnings.extend(plan.state.silent_members.iter().map(waits));
         }
@@ -174,7 +174,7 @@ impl Rollout<'_> {
             Err(error) => {
                 return Err(match self.undo(connection, plan, &loaded).await {
                     Ok(()) => error,
-                    Err(second) => anyhow!("{error:#}; what was loaded could not be taken back: {second:#}"),
+                    Err(second) => anyhow!("{error:#}; undoing the loads failed too: {second:#}"),
                 });
             }
         };
@@ -188,7 +188,7 @@ impl Rollout<'_> {
         if rest.plugins.iter().any(|plugin| plugin.target.is_none()) || !rest.changed_names().all(is_planned) {
             bail!(CHANGED_MEANWHILE);
         }
-        let in_part = |error| anyhow!("{error:#}; the change may be incomplete, and the next run completes it");
+        let in_part = |error| anyhow!("{error:#}; the change may be incomplete: run the command again to complete it");
         for step in rest.steps() {
             epoch = self.take(connection, step, epoch).await.map_err(in_part)?;
         }
@@ -255,10 +255,10 @@ impl Rollout<'_> {
         let states: Vec<_> =
             unready.iter().map(|member| format!("{} {}", loading::label(member), loading::state(member))).collect();
         let is_absence = !ready.is_empty() && unready.iter().all(|member| !member.acknowledged);
-        let advice = if is_absence { "; --allow-missing-members goes on without them" } else { "" };
+        let advice = if is_absence { "; to proceed without those members, add --allow-missing-members" } else { "" };
         let place = &wanted.place;
         let states = states.join("; ");
-        bail!("{place}: it is not ready on every voter ({states}); no mode was changed{advice}")
+        bail!("{place}: the plugin is not ready on every voter ({states}); no mode was changed{advice}")
     }
 
     /// Makes one change. Returns the policy epoch after it.

@@ -121,7 +121,7 @@ impl UrlTarget {
         trusted_keys.check(&component, &signature.transpose()?.unwrap_or_default()).map_err(Error::msg)?;
         let manifest = Manifest::of_file(&component).map_err(Error::msg)?;
         let is_target = PluginScope::of(&component).map_err(Error::msg)?.declares(PolicyKind::BackupTarget);
-        ensure!(is_target, "{} is no backup target", manifest.name);
+        ensure!(is_target, "{} is not a backup target", manifest.name);
         let credentials = parameters.take("credentials").unwrap_or_default();
         let mut granted = PluginOutside::default();
         for name in manifest.server_names() {
@@ -141,7 +141,7 @@ impl UrlTarget {
         }
         ensure!(
             credentials.is_empty() || !granted.http.is_empty(),
-            "credentials are for a server, and none is granted"
+            "the URL has credentials, but grants no server: remove the parameter credentials"
         );
         Self::checked(component, parameters.into_config()?, granted, external.with_directories(directories))
     }
@@ -239,7 +239,7 @@ mod tests {
             ("s3://bbb?endpoint=127.0.0.1:9", "begins with https://"),
             ("s3://bbb?endpoint=https://bbb.s3.amazonaws.test", "remove \"bbb.\" from the endpoint"),
             ("plugin://builtin:backup-webdav?", "add ?store=URL"),
-            ("plugin://builtin:admission-guard?", "is no backup target"),
+            ("plugin://builtin:admission-guard?", "is not a backup target"),
         ] {
             let refusal = format!("{:#}", resolve(url, "http://127.0.0.1:9").unwrap_err());
             assert!(refusal.contains(words), "{url}: {refusal}");

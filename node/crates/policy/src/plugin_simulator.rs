@@ -284,7 +284,9 @@ impl<'a> Cluster<'a> {
             Some(true) => {
                 self.record(EventKind::Quarantine, "", || Event::saying(PluginFailure::Quarantined.to_string()))
             }
-            Some(false) => self.record(EventKind::Recovery, "", || Event::saying("it answers again".to_owned())),
+            Some(false) => {
+                self.record(EventKind::Recovery, "", || Event::saying("the plugin answers again".to_owned()))
+            }
             None => {}
         }
         (call.outcome, call.cpu_ms)

@@ -54,7 +54,7 @@ impl Named {
             self.backups.extend(plan["delete"].as_array().unwrap().iter().map(|id| id.as_str().unwrap().to_owned()));
         }
         let warnings = preview["warnings"].to_string();
-        self.flags_compact |= warnings.contains("has kept is left to --auto-compaction-retention");
+        self.flags_compact |= warnings.contains("has kept may be compacted by --auto-compaction-retention");
         self.flags_compact &= !enforced.iter().any(|name| name.starts_with("compact"));
         self.flags_delete_new_backups |= warnings.contains("members delete new backups");
         self.flags_delete_new_backups &= !enforced.contains(&"schedule");

@@ -62,7 +62,7 @@ impl RecordedCase {
 }
 
 fn parse<Q: DeserializeOwned>(recorded: &PluginRecordedQuestion) -> Result<Q> {
-    serde_json::from_str(&recorded.question).context("a question of the recording")
+    serde_json::from_str(&recorded.question).context("a plugin input in the recording is not valid")
 }
 
 #[cfg(test)]

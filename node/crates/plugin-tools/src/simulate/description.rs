@@ -223,7 +223,7 @@ impl PhaseDescription {
         match (length, ms(self.every)) {
             (Some(0), _) => bail!("`for` is 0: give it a length, or leave it out for a phase that does not end"),
             (length, Some(every)) if length.is_none_or(|length| length >= every) => {
-                bail!("`every` needs a shorter `for`")
+                bail!("a phase with `every` needs a `for` that is shorter than `every`")
             }
             _ if self.member_down && members < 3 => {
                 bail!("member_down needs at least 3 members, or the quorum is lost")
@@ -256,7 +256,7 @@ impl PhaseDescription {
 /// The quota and the native backup schedule of a member without flags.
 fn member_defaults() -> Result<(u64, BuiltinBackupSchedule)> {
     let Command::Serve(config, _) = kuorum_config::parse(std::iter::empty(), std::iter::empty())? else {
-        bail!("a member without flags does not serve");
+        bail!("internal error: the default flags of a member can't be read");
     };
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let full_interval_ms = ms(config.backup.full_interval);
@@ -304,7 +304,10 @@ mod tests {
             ("keys = 1\nqota = 2", "line 2: unknown field `qota`"),
             ("\n\nwrites_per_second = nan", "line 3: expected a number from 0"),
             ("[[phase]]\nfor = 5", "line 2: expected a time"),
-            ("[[phase]]\n[[phase]]\nevery = '0'", "phase 2: `every` needs a shorter `for`"),
+            (
+                "[[phase]]\n[[phase]]\nevery = '0'",
+                "phase 2: a phase with `every` needs a `for` that is shorter than `every`",
+            ),
             ("members = 1\n[[phase]]\nmember_down = true", "phase 1: member_down needs"),
             ("daily = []", "daily has 0 factors"),
             ("members = 0", "members is 0"),

@@ -38,7 +38,7 @@ pub(super) struct RecordedLoad {
 pub(super) fn read(path: &Path) -> Result<RecordedLoad> {
     let summary = recording::scan(path)?;
     if summary.is_truncated {
-        output::say(&format!("{} is truncated, and is read up to there", path.display()));
+        output::say(&format!("{} is truncated, so only its complete records are used", path.display()));
     }
     let mut start_ms = u64::MAX;
     let mut end_ms = 0;

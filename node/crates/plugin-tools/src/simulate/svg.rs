@@ -48,7 +48,7 @@ pub(super) fn draw(outcome: &Outcome<'_>) -> String {
     if outcome.has_backups() {
         canvas.restore_points();
     } else {
-        canvas.heading("Restore points", &[(GREY, "not simulated: the plugin is no backup schedule")]);
+        canvas.heading("Restore points", &[(GREY, "not simulated: the plugin is not a backup schedule")]);
     }
     canvas.events();
     let height = canvas.top + 12;
@@ -110,7 +110,7 @@ impl Canvas<'_> {
         let Report { start_ms, end_ms, .. } = *self.report;
         self.heading(
             "Restore points",
-            &[(BLUE, "full backup"), (SKY, "increments"), (GREY, "up: the moment that can be restored")],
+            &[(BLUE, "full backup"), (SKY, "increments"), (GREY, "up: the point in time that can be restored")],
         );
         let height = 2 * HEIGHT;
         let y = |canvas: &Self, at_ms: u64| canvas.top + height - scaled(at_ms - start_ms, end_ms - start_ms, height);

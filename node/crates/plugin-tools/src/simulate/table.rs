@@ -125,11 +125,12 @@ fn notes(report: &Report) -> impl Iterator<Item = String> {
         (refused_writes > 0, format!("{refused_writes} of {} writes were refused", writes + refused_writes)),
         (
             assumed_failures > 0,
-            format!("{assumed_failures} calls were skipped, and taken to fail like the ones before them"),
+            format!("{assumed_failures} calls were skipped and counted as failed, since the calls before them failed"),
         ),
         (
             keeps_state,
-            "the plugin keeps state between calls in its memory, which a member drops: return it as the state"
+            "the plugin keeps state between calls in its memory, but a member starts a new instance for each call: \
+             return the data as the plugin's state"
                 .to_owned(),
         ),
     ];

@@ -38,8 +38,7 @@ pub(super) async fn explain(service: AuthChannel, name: &str, format: OutputForm
                 notes.push(leader_note(kind, &inspected, status.into_inner().leader));
             }
             if has(PolicyKind::BackupSchedule) {
-                let note =
-                    "a backup schedule is asked by every member that has a backup target, not only by the leader";
+                let note = "every member with a backup target calls a backup schedule, not only the leader";
                 notes.push(format!("{note}; a member without a target shows no plan"));
             }
         }
@@ -61,11 +60,11 @@ fn leader_note(kind: PolicyKind, inspected: &PluginInspectResponse, leader: u64)
         let member = inspected.members.iter().find(|member| member.id == id);
         member_label(id, member.map_or("", |member| &member.name), false)
     };
-    let rule = format!("only the leader is asked for {} plans", kind.as_str());
+    let rule = format!("only the leader calls {} plugins", kind.as_str());
     let here = label(inspected.member_id);
     match leader {
         0 => format!("{rule}, and {here} knows of no leader"),
         _ if leader == inspected.member_id => format!("{rule}, and {here} is the leader"),
-        _ => format!("{rule}, so {here} shows none: name the leader, {}, with --endpoints", label(leader)),
+        _ => format!("{rule}, so {here} shows no plans: name the leader, {}, with --endpoints", label(leader)),
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn check(prepared: &PreparedPlugin, flags: &TargetTestFlags) -> Resul
     stored.sort();
     let removed = stored.iter().try_for_each(|id| prepared.remove_backup(id));
     checked?;
-    removed.map_err(|failure| anyhow!("it can't delete one of {} backups: {failure}", stored.len()))
+    removed.map_err(|failure| anyhow!("the plugin can't delete one of {} backups: {failure}", stored.len()))
 }
 
 fn fill(prepared: &PreparedPlugin, flags: &TargetTestFlags, stored: &mut Vec<String>) -> Result<()> {
@@ -48,7 +48,7 @@ fn fill(prepared: &PreparedPlugin, flags: &TargetTestFlags, stored: &mut Vec<Str
 
 fn store_and_list(prepared: &PreparedPlugin, count: usize, stored: &mut Vec<String>) -> Result<()> {
     let run = rand::random::<u32>();
-    let failed = |failure| anyhow!("it can't keep {count} backups: {failure}");
+    let failed = |failure| anyhow!("the plugin can't store {count} backups: {failure}");
     while stored.len() < count {
         let id = format!("{TEST_ID_PREFIX}-{run:08x}{:08x}", stored.len());
         store(prepared, &id).map_err(failed)?;
@@ -59,8 +59,8 @@ fn store_and_list(prepared: &PreparedPlugin, count: usize, stored: &mut Vec<Stri
     let listed = stored.iter().filter(|id| complete.contains(id)).count();
     ensure!(
         listed == count,
-        "it lists only {listed} of {count} backups, so a restore would miss some: read all pages of the storage's \
-             listing"
+        "the plugin lists only {listed} of {count} backups, so a restore would miss some: read all pages of the \
+         storage's listing"
     );
     Ok(())
 }

@@ -38,13 +38,14 @@ pub(crate) fn rehearse(
     };
     check_in("shared", Listings::ByPrefix)?;
     let problem = check_in("listing-too-much", Listings::TooMuch).err();
-    Ok(problem.map(|problem| format!("on a storage that lists more than it is asked for, {problem:#}")))
+    Ok(problem.map(|problem| format!("on a storage that ignores the prefix of a listing, {problem:#}")))
 }
 
 /// Stores three backups, and removes them one by one. A foreign file is put beside them in each of `directories`.
 pub(super) fn check(prepared: &PreparedPlugin, directories: &[PathBuf]) -> Result<()> {
     let list = || {
-        let listing = prepared.list_backups().map_err(|failure| anyhow!("it can't keep a backup: {failure}"))?;
+        let listing =
+            prepared.list_backups().map_err(|failure| anyhow!("the plugin can't list its backups: {failure}"))?;
         Ok::<_, anyhow::Error>(BTreeSet::from_iter(listing.backups.into_iter().map(|object| object.meta.id)))
     };
     let mut backups = [1, 2, 3].map(|byte| TestBackup::new(BACKUP_BYTES as u64, vec![byte; BACKUP_BYTES]));
@@ -57,7 +58,7 @@ pub(super) fn check(prepared: &PreparedPlugin, directories: &[PathBuf]) -> Resul
         let listed = list()?;
         ensure!(
             backups[done + 1..].iter().all(|other| listed.contains(&other.id)),
-            "it deletes other backups with one"
+            "the plugin deletes other backups too when it deletes one: match the whole ID, not a prefix"
         );
     }
     Ok(())

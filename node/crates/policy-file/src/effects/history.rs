@@ -90,8 +90,8 @@ impl Change<'_> {
         }
         let config = plan::config_value(&previous.config).to_string();
         Some(format!(
-            "no rollback reaches revision {} of {name} any more, and nothing is compacted until {}; its configuration \
-             was {config:.CONFIG_CHARS_MAX$}",
+            "a rollback can no longer return to revision {} of {name}, and nothing is compacted until {}; its \
+             configuration was {config:.CONFIG_CHARS_MAX$}",
             previous.number,
             date::text(holder.until_ms)
         ))
@@ -120,15 +120,17 @@ impl Change<'_> {
             None => "--auto-compaction-retention, if the leader has it".to_owned(),
         };
         if self.accepts_loss_of(name) || self.state.level().require(Feature::HeldHistory).is_err() {
-            return Some(format!("the history that {name} has kept is left to {flag}"));
+            return Some(format!("the history that {name} has kept may be compacted by {flag}"));
         }
         if is_near_quota(self.state.db_bytes, self.state.quota_bytes) {
-            return Some(format!("the history that {name} has kept is left to {flag}, since the quota is near"));
+            return Some(format!(
+                "the history that {name} has kept may be compacted by {flag}, since the quota is nearly used up"
+            ));
         }
         let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
         Some(format!(
-            "the history that {name} has kept is held until {FALLBACK_QUOTA_PERCENT}% of the quota is in use, or \
-             `{accept}` leaves it to {flag}"
+            "the history that {name} has kept is held until {FALLBACK_QUOTA_PERCENT}% of the quota is in use, or until \
+             you run `{accept}`; after that, the policy is {flag}"
         ))
     }
 
@@ -168,11 +170,11 @@ pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Opti
     }
     let has_flags = state.facts.as_ref().is_some_and(|facts| !facts.auto_compaction.is_empty());
     let effect = if has_flags || after.decider(PolicyKind::Compaction).is_none() {
-        format!("the history that {name} has kept is left to --auto-compaction-retention")
+        format!("the history that {name} has kept may be compacted by --auto-compaction-retention")
     } else {
         "no history is held after a change of the compaction policy".to_owned()
     };
-    Some(format!("the database has {FALLBACK_QUOTA_PERCENT}% of this quota, so {effect}"))
+    Some(format!("the database uses at least {FALLBACK_QUOTA_PERCENT}% of this quota, so {effect}"))
 }
 
 /// The compaction plugin in force, or else the one whose history is held.

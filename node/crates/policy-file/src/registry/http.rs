@@ -42,14 +42,14 @@ fn bare(host: &str) -> &str {
 
 /// Sends a request and reads the response. The error names the host.
 pub(super) async fn send(request: Request<Full<Bytes>>) -> Result<RegistryResponse> {
-    let host = request.uri().authority().context("a URL without a host")?.to_string();
+    let host = request.uri().authority().context("the URL has no host")?.to_string();
     let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(request)).await;
     response.unwrap_or_else(|_| Err(anyhow!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))).context(host)
 }
 
 async fn exchange(mut request: Request<Full<Bytes>>) -> Result<RegistryResponse> {
     let url = request.uri().clone();
-    let (scheme, authority) = url.scheme_str().zip(url.authority()).context("a URL without a host")?;
+    let (scheme, authority) = url.scheme_str().zip(url.authority()).context("the URL has no host")?;
     let is_secure = scheme == "https";
     if !is_secure && !is_loopback(authority.as_str()) {
         bail!("TLS is required for hosts other than loopback");
@@ -61,7 +61,7 @@ async fn exchange(mut request: Request<Full<Bytes>>) -> Result<RegistryResponse>
     let host = bare(authority.host()).to_owned();
     let port = authority.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
     let socket = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host.as_str(), port)));
-    let socket = socket.await.context("it takes no connection")?.context("it takes no connection")?;
+    let socket = socket.await.context("can't connect")?.context("can't connect")?;
     let load = || TlsCredentials::load(&SecurityConfig::default());
     let credentials = is_secure.then(load).transpose()?;
     let tls = credentials.as_ref().zip(is_secure.then(|| ServerName::try_from(host)).transpose()?);

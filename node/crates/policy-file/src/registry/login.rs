@@ -58,14 +58,15 @@ pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> Result<Header
         let (scheme, fields) = challenge.split_once(' ').unwrap_or((challenge, ""));
         let header = match scheme.to_ascii_lowercase().as_str() {
             "bearer" => format!("Bearer {}", token(fields, login.as_deref()).await?),
-            "basic" => login.with_context(|| format!("{registry} wants a login: docker login {registry}"))?,
+            "basic" => login.with_context(|| format!("{registry} requires a login: run `docker login {registry}`"))?,
             _ => continue,
         };
-        let mut header = HeaderValue::from_str(&header).context("the login")?;
+        let mut header =
+            HeaderValue::from_str(&header).context("the registry credentials are not valid in an HTTP header")?;
         header.set_sensitive(true);
         return Ok(header);
     }
-    bail!("{registry} wants a login of a kind that is not known here")
+    bail!("{registry} requires an authentication scheme other than Basic or Bearer, which is not supported")
 }
 
 /// Fetches a bearer token from the realm that the challenge names.
@@ -74,7 +75,8 @@ async fn token(fields: &str, login: Option<&str>) -> Result<String> {
         let (_, rest) = fields.split_once(&format!("{name}=\""))?;
         rest.split_once('"').map(|(value, _)| value)
     };
-    let mut url = field("realm").context("the registry does not say where its tokens are")?.to_owned();
+    let mut url =
+        field("realm").context("the registry's WWW-Authenticate header has no realm to get a token from")?.to_owned();
     for name in ["service", "scope"] {
         if let Some(value) = field(name) {
             let separator = if url.contains('?') { '&' } else { '?' };
@@ -87,11 +89,11 @@ async fn token(fields: &str, login: Option<&str>) -> Result<String> {
     }
     let response = http::send(request.body(Full::new(Bytes::new()))?).await?;
     if !response.status.is_success() {
-        bail!("{url} gives no token: {}", response.status);
+        bail!("{url} returned no login token: {}", response.status);
     }
     let body: serde_json::Value = serde_json::from_slice(&response.body).with_context(|| url.clone())?;
     let token = body["token"].as_str().or_else(|| body["access_token"].as_str());
-    token.map(str::to_owned).with_context(|| format!("{url} gives no token"))
+    token.map(str::to_owned).with_context(|| format!("{url} returned no login token"))
 }
 
 fn percent_encode(value: &str) -> String {

@@ -18,7 +18,7 @@ pub(super) fn checked(url: &BackupUrl) -> Result<BTreeMap<String, String>> {
         Service::S3 { bucket, .. } => check_bucket(bucket)?,
         Service::Azure { prefix, .. } => ensure!(
             prefix.len() <= AZURE_PREFIX_BYTES_MAX && !prefix.contains("./"),
-            "the prefix may have {AZURE_PREFIX_BYTES_MAX} characters, and no folder that ends with a dot"
+            "the prefix may have at most {AZURE_PREFIX_BYTES_MAX} characters, and no folder that ends with a dot"
         ),
         Service::WebDav { .. } | Service::Plugin { .. } => return Ok(url.parameters.clone()),
     }
@@ -61,7 +61,7 @@ fn check_bucket(name: &str) -> Result<()> {
     let length_max = if name.contains('.') { 222 } else { 63 };
     ensure!(
         (3..=length_max).contains(&name.len()) && !name.contains(char::is_uppercase) && !name.starts_with(['.', '-']),
-        "the name of a bucket has 3 to 63 characters, no capitals, and no dot or dash at its start"
+        "the name of a bucket must have 3 to 63 characters, no capitals, and no dot or dash at its start"
     );
     Ok(())
 }

@@ -305,7 +305,7 @@ impl BackupPlanner {
         if let Some(prepared) =
             self.plugins.table().decider(PolicyKind::BackupSchedule).and_then(|plugin| plugin.prepared())
         {
-            let text = "it is not called, since the backup target can't be listed: check the target";
+            let text = "the plugin is not called, since the backup target can't be listed: check the target";
             prepared.history().record_failure(PolicyKind::BackupSchedule.as_str(), text.to_owned());
         }
     }

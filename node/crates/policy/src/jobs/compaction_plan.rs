@@ -304,7 +304,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
         }
         let Some(holder) = history_hold::holders(&self.context).pop() else { return };
         warn!(
-            "the quota is near, so the history of the replaced compaction policy is no longer held",
+            "the quota is nearly used up, so the history of the replaced compaction policy is no longer held",
             "db-bytes" = db_bytes
         );
         let release = plugin_command::Change::ReleaseHistory(PluginReleaseHistoryRequest { name: holder.successor });
@@ -459,7 +459,7 @@ impl GuardRails<'_> {
         let clamped = self.bounds.clamp(plan.compact_to.map(Revision));
         let check = |member: MemberId| {
             check_space(self.members.iter().find(|space| space.member == member.0))?;
-            if self.defrag_wait_ms > 0 { Err("the last defragmentation was not long ago") } else { Ok(()) }
+            if self.defrag_wait_ms > 0 { Err("the last defragmentation was too recent") } else { Ok(()) }
         };
         let round = plan::defrag_order(plan.defragment.iter().map(|member| MemberId(*member)), self.leader, check);
         let (pause_ms, changed_pause) = plan::pause_ms(plan.next_call_in_ms, cpu_ms);
@@ -477,7 +477,7 @@ fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -
         (Some(to), None) => format!("compact to {to}"),
         (Some(to), Some(by)) => {
             let allowed = allowed.map_or_else(|| "nothing".to_owned(), |allowed| allowed.0.to_string());
-            format!("compact to {to}, of which {by} leaves {allowed}")
+            format!("compact to {to}, limited by {by} to {allowed}")
         }
     };
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)

@@ -57,7 +57,7 @@ impl<'a> KeysPreflight<'a> {
                 |error| {
                     let cause =
                         if let KvError::Failed(cause) = &error { cause } else { "they were compacted meanwhile" };
-                    format!("it could not be tried on the existing keys: {cause}")
+                    format!("the preflight check could not read the existing keys: {cause}")
                 },
             )?;
         }
@@ -102,7 +102,7 @@ fn count(result: &mut PluginKeysTrial, pair: &KvPair, answer: Result<Verdict, Pl
     let (count, text) = match answer {
         Ok(Verdict::Allow | Verdict::Warn(_)) => return,
         Ok(Verdict::Deny { message, .. }) => (&mut result.refused, message),
-        Err(failure) => (&mut result.failed, format!("it fails: {}", failure.reason())),
+        Err(failure) => (&mut result.failed, format!("the plugin fails: {}", failure.reason())),
     };
     *count += 1;
     if *count <= EXAMPLES_MAX as u64 {
@@ -120,7 +120,9 @@ fn text_of(PluginKeysTrial { matched, checked, refused, failed, examples, .. }: 
         format!("refuse {refused}{failures} of {checked} existing keys, if a client without a user wrote them again");
     if checked < matched {
         let seconds = TIME_MAX.as_secs();
-        text += &format!("; it matches {matched}, and a trial ends after {KEYS_MAX} keys or {seconds} s");
+        text += &format!(
+            "; the plugin matches {matched} keys, but a preflight check stops after {KEYS_MAX} keys or {seconds} s"
+        );
     }
     let example = |PluginKeyExample { key, text }: &PluginKeyExample| format!("{} ({text})", key.escape_ascii());
     if !examples.is_empty() {

@@ -119,7 +119,7 @@ impl Notifier {
             && let Err(refusal) =
                 self.context.consensus.propose_in_term(Admitter::outbox(self.dispatch.outbox().clone()), self.term)
         {
-            debug!("the outbox of notices is recorded later", error = refusal.to_string());
+            debug!("storing the outbox of notices failed; retrying", error = refusal.to_string());
         }
     }
 
@@ -165,8 +165,11 @@ impl Notifier {
 
     fn record_failure(&mut self, receiver: &PluginHttpGrant, problem: &str) {
         let will_retry = self.dispatch.failed(receiver, self.context.now_ms());
-        let problem =
-            if will_retry { problem.to_owned() } else { format!("{problem}; it is tried again only for a new notice") };
+        let problem = if will_retry {
+            problem.to_owned()
+        } else {
+            format!("{problem}; no more retries until there is a new notice")
+        };
         warn!("a notice can't be posted", error = problem.as_str());
         for prepared in self
             .context

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //!   the enforced plugin answers ----------> its answer is executed
-//!   it fails or is quarantined -----------> nothing happens, until `plan::falls_back` lets the native default take over
+//!   it fails or is quarantined -----------> nothing happens, until `plan::falls_back` lets the native default take
+//! over
 //!   it is being prepared -----------------> nothing happens for now
 //! ```
 //!
@@ -166,7 +167,8 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         self.update_fallback();
         for other in enforced {
             other.suspend(S::KIND);
-            let reason = format!("another plugin of {} comes before it and decides alone", S::KIND.as_str());
+            let reason =
+                format!("only the first enforced {} plugin by name decides, and that is another one", S::KIND.as_str());
             self.log_reason(&other.name, &reason);
         }
         // Executing an answer may take minutes, so plugins in shadow mode are called first.
@@ -256,7 +258,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
         };
         if S::KIND == PolicyKind::Compaction && !self.fallback.is_active(self.term) {
             warn!(
-                "a failing plugin gives way to --auto-compaction-retention, if that is set",
+                "a plugin keeps failing, so --auto-compaction-retention applies, if that is set",
                 plugin = name.as_str(),
                 "db-bytes" = db_bytes
             );

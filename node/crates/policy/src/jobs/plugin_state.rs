@@ -52,11 +52,11 @@ pub(super) fn commit(
         Ok(()) => match consensus.propose_and_wait(command, COMMIT_TIMEOUT) {
             Ok(_) => return Ok(()),
             Err(Refusal::Plugin(_)) => return Err(CommitError::Conflict),
-            Err(Refusal::Timeout) => "no quorum has committed it in time; the plugin is not at fault".to_owned(),
+            Err(Refusal::Timeout) => "no quorum committed the state in time; the plugin is not at fault".to_owned(),
             Err(refusal) => refusal.to_string(),
         },
     };
-    let text = format!("its state can't be stored: {cause}");
+    let text = format!("the plugin's state can't be stored: {cause}");
     if let Some(prepared) = active.prepared() {
         prepared.history().record_failure(kind.as_str(), text.clone());
     }

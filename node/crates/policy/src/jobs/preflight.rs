@@ -27,8 +27,9 @@ use super::{JobContext, plugin_state, quota};
 const GENERATED_TIME_MAX: Duration = Duration::from_secs(2);
 /// A schedule that has fewer backups is also tried with this many daily ones.
 const GENERATED_BACKUPS: u64 = 10;
-const FORGETS_INCREMENTS: &str = "it deletes only full backups, so the increment that ends each chain keeps them, and \
-    the target grows: delete their increments too, or take `delete` from the helper for schedules";
+const FORGETS_INCREMENTS: &str = "the plugin deletes only full backups. A full backup stays while an increment depends \
+                                  on it, so the target grows: delete the increments too, or take `delete` from the \
+                                  SDK's helper for schedules";
 
 pub struct Preflight {
     context: JobContext,
@@ -68,10 +69,10 @@ impl Preflight {
                     response.plans.push(PluginTrialPlan { before, after, ..plan });
                 }
                 Err(failure @ (PluginFailure::Transient { .. } | PluginFailure::OutOfMemory { .. })) => {
-                    response.warnings.push(format!("it could not be tried: {failure}"));
+                    response.warnings.push(format!("the preflight check could not run: {failure}"));
                 }
                 Err(failure) => {
-                    response.objections.push(format!("it fails on this cluster's input: {}", failure.reason()))
+                    response.objections.push(format!("the plugin fails on this cluster's input: {}", failure.reason()))
                 }
             }
         }
@@ -124,7 +125,7 @@ impl Preflight {
         }
         if let Some(failure) = run.failure {
             let at = date::text(run.reached_ms);
-            response.warnings.push(format!("it fails on generated input for {at}: {}", failure.reason()));
+            response.warnings.push(format!("the plugin fails on generated input for {at}: {}", failure.reason()));
         }
         forecast
     }
@@ -160,17 +161,18 @@ impl Preflight {
         }
         has_answered |= response.existing_keys.as_ref().is_some_and(|keys| keys.failed < keys.checked);
         match first_failure {
-            Some(failure) if has_answered => response.warnings.push(format!("it fails on {failure}")),
-            Some(failure) => {
-                response.objections.push(format!("it answers no request of its trial; it fails on {failure}"))
-            }
+            Some(failure) if has_answered => response.warnings.push(format!("the plugin fails on {failure}")),
+            Some(failure) => response
+                .objections
+                .push(format!("the plugin answered no request of the preflight check; it fails on {failure}")),
             None => {}
         }
     }
 
     fn idle_notices(&self) -> Option<&'static str> {
-        (self.plugin.raises_notices() && self.plugin.receivers().next().is_none())
-            .then_some("its notices are posted nowhere: grant it --http webhook=URL or --http alertmanager=URL")
+        (self.plugin.raises_notices() && self.plugin.receivers().next().is_none()).then_some(
+            "the plugin's notices are posted nowhere: grant it --http webhook=URL or --http alertmanager=URL",
+        )
     }
 
     fn plan(&self, kind: PolicyKind, ctx: Ctx, backups: &[ExistingBackup]) -> Planned {

@@ -354,7 +354,7 @@ impl Preparer {
             // The revision is gone. That change wakes this thread again.
             Err(Refusal::Plugin(_)) => true,
             Err(refusal) => {
-                info!("a plugin is acknowledged later", plugin = name, state = refusal.to_string());
+                info!("acknowledging a plugin revision failed; retrying", plugin = name, state = refusal.to_string());
                 false
             }
         }

@@ -27,7 +27,7 @@ use super::{ActivePlugin, Enforcement, PluginTable, Readiness};
 /// How many characters of a plugin's failure root sees in a refusal.
 const FAILURE_SHOWN_CHARS_MAX: usize = 256;
 /// Why a plugin in shadow mode was skipped.
-const SKIPPED: &str = "it may take long, and others would have to wait for it";
+const SKIPPED: &str = "the plugin may be slow, and other requests would have to wait";
 
 /// The thread on which plugins are called.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -265,7 +265,7 @@ impl PluginTable {
             Readiness::Preparing | Readiness::Retrying(_)
                 if plugin.fails_open() && (caller.has_waited || plugin.unready_for() > caller.timeout) =>
             {
-                broadcaster.send_failure(plugin, input, true, "it is not ready on this member yet");
+                broadcaster.send_failure(plugin, input, true, "the plugin is not ready on this member yet");
                 return Ok(());
             }
             Readiness::Preparing | Readiness::Retrying(_) => return Err(not_ready(plugin)),
@@ -326,7 +326,12 @@ impl PluginTable {
         if !matches!(outcome, Err(PluginFailure::OutOfMemory { .. })) {
             return outcome;
         }
-        log_limited(prepared, plugin, "a plugin lacks memory", "freeing the spare instances of plugins in shadow mode");
+        log_limited(
+            prepared,
+            plugin,
+            "a plugin is short of memory",
+            "freeing the spare instances of plugins in shadow mode",
+        );
         for plugin in self.in_mode(PolicyKind::Admission, Enforcement::Shadow) {
             if let Readiness::Ready(prepared) = plugin.readiness() {
                 prepared.free_instances();
@@ -374,7 +379,7 @@ fn call_in_shadow(plugin: &ActivePlugin, input: &AdmissionInput<'_>, caller: &Ad
                 prepared.counts().shadow_differs.increment(1);
                 let text = match &verdict {
                     Verdict::Deny { message, .. } => message.as_str(),
-                    Verdict::Allow | Verdict::Warn(_) => "it would let the request pass",
+                    Verdict::Allow | Verdict::Warn(_) => "the plugin would let the request pass",
                 };
                 log_limited(prepared, plugin, "a plugin in shadow would have decided otherwise", text);
             }

@@ -109,7 +109,7 @@ fn outcome(refusal: Option<&Refusal>) -> PluginRecordedOutcome {
         Some(Refusal::NoVerdict(no_verdict)) => {
             outcome.set_verdict(PluginRecordedVerdict::Unjudged);
             outcome.plugin.clone_from(&no_verdict.plugin);
-            outcome.message = no_verdict.details.clone().unwrap_or_else(|| "it was not ready yet".to_owned());
+            outcome.message = no_verdict.details.clone().unwrap_or_else(|| "the plugin was not ready yet".to_owned());
         }
         Some(other) => {
             outcome.set_verdict(PluginRecordedVerdict::Unjudged);

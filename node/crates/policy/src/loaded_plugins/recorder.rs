@@ -105,7 +105,7 @@ impl Recorders {
     /// `TooManyRequests` if there are too many recorders, and `Invalid` if too many prefixes are named.
     pub fn open(&self, request: &PluginRecordRequest) -> Result<Recording, Refusal> {
         if request.prefixes.len() > PREFIXES_MAX {
-            return Err(Refusal::Invalid(format!("a recording has {PREFIXES_MAX} prefixes at most")));
+            return Err(Refusal::Invalid(format!("a recording may have at most {PREFIXES_MAX} prefixes")));
         }
         let queue = Arc::new(RecorderQueue {
             filter: MatchRules::for_prefixes(&request.prefixes),

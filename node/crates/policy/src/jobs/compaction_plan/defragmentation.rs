@@ -19,9 +19,9 @@ pub(super) fn check_space(space: Option<&MemberSpace>) -> Result<(), &'static st
         free_bytes < space.db_bytes / FREE_DIVISOR
     };
     match space {
-        None => Err("it is no member of the cluster"),
-        Some(space) if !space.healthy => Err("it does not answer"),
-        Some(space) if is_full(space) => Err("there is little to free"),
+        None => Err("the ID is not a member of the cluster"),
+        Some(space) if !space.healthy => Err("the member does not answer"),
+        Some(space) if is_full(space) => Err("there is little space to free"),
         Some(_) => Ok(()),
     }
 }
@@ -40,7 +40,7 @@ pub(super) async fn defragment_round(
         return (done, failed);
     }
     if let Some((busy, _)) = rpcs.spaces(all).await.into_iter().find(|(_, space)| space.is_defragmenting) {
-        info!("no member is defragmented while another one is", member = busy.to_string());
+        info!("defragmentation is skipped, since a member is already defragmenting", member = busy.to_string());
         return (done, failed);
     }
     for member in members {
@@ -121,7 +121,7 @@ mod tests {
     fn members_are_defragmented_one_by_one_until_one_times_out() {
         check(&[], 9, &[1, 2, 3], (3, 0));
         check(&[(2, Refusal::TooManyRequests)], 9, &[1, 2, 3], (2, 1));
-        check(&[(1, Refusal::Internal("no room".to_owned()))], 9, &[1, 2, 3], (2, 1));
+        check(&[(1, Refusal::Internal("no disk space".to_owned()))], 9, &[1, 2, 3], (2, 1));
         check(&[(2, Refusal::Timeout)], 9, &[1, 2], (1, 1));
         // Another member becomes leader during the round.
         check(&[], 2, &[1], (1, 0));
@@ -133,10 +133,10 @@ mod tests {
             let (member, leader, disk_free_bytes) = (1, false, 0);
             MemberSpace { member, leader, healthy, db_bytes: 1_000, in_use_bytes, disk_free_bytes }
         };
-        assert_eq!(check_space(Some(&space(true, 951))), Err("there is little to free"));
+        assert_eq!(check_space(Some(&space(true, 951))), Err("there is little space to free"));
         assert_eq!(check_space(Some(&space(true, 950))), Ok(()));
-        assert_eq!(check_space(Some(&space(false, 0))), Err("it does not answer"));
-        assert_eq!(check_space(None), Err("it is no member of the cluster"));
+        assert_eq!(check_space(Some(&space(false, 0))), Err("the member does not answer"));
+        assert_eq!(check_space(None), Err("the ID is not a member of the cluster"));
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(super) async fn apply(
     plan::check_is_whole(policies, &state, unnamed)?;
     init_logging(Level::Error)?;
     let _token = connection.keep_token_alive();
-    policies::try_out(plan.new_revisions(), None)?;
+    policies::check_locally(plan.new_revisions(), None)?;
     if format == OutputFormat::Table {
         diff::lines(&plan).iter().for_each(|line| output::line(line));
     }

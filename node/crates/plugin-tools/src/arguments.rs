@@ -268,7 +268,7 @@ pub(super) struct ReplayArgs {
 }
 
 impl ReplayArgs {
-    /// The new plugin and the old one. Without an old one, the recorded outcomes are compared.
+    /// Returns the new plugin and the old one. Without an old one, the recorded outcomes are compared.
     pub(super) fn plugins(&self) -> (LocalPlugin, Option<LocalPlugin>) {
         let new = LocalPlugin { component: self.new.clone(), config: self.config.clone(), limits: self.limits };
         let old_config = ConfigFlags { config: self.old_config.clone(), config_json: self.old_config_json.clone() };

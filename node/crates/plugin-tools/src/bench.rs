@@ -100,7 +100,7 @@ fn suggested_inputs(prepared: &PreparedPlugin) -> Vec<BenchInput> {
     admission.chain(compaction.into_iter().map(BenchInput::Compaction)).collect()
 }
 
-/// The first requests of a recording that match the plugin's rules, and the first periodic calls of its kinds.
+/// Returns the first requests of a recording that match the plugin's rules, and the first periodic calls of its kinds.
 fn recorded_inputs(path: &Path, prepared: &PreparedPlugin) -> Result<Vec<BenchInput>> {
     let mut reader = RecordingReader::open(path)?;
     let mut inputs = Vec::new();
@@ -161,7 +161,7 @@ fn measure(prepared: &PreparedPlugin, inputs: &[&BenchInput], is_warm: bool) -> 
 }
 
 impl Series {
-    /// The median and the 99th percentile of a number.
+    /// Returns the median and the 99th percentile of a number.
     fn percentiles<T: Copy + PartialOrd>(&self, number: impl Fn(&Cost) -> T) -> [T; 2] {
         let mut numbers: Vec<T> = self.costs.iter().map(number).collect();
         numbers.sort_by(|one, other| one.partial_cmp(other).expect("no cost is NaN"));

@@ -127,7 +127,7 @@ fn compile(project: &Path, name: &str) -> Result<PathBuf> {
         .with_context(|| format!("cargo built no module of {}: its Cargo.toml needs a [lib]", project.display()))
 }
 
-/// A remark for a project with a crate that refuses to compile without a source of randomness. Otherwise empty.
+/// Returns a remark for a project with a crate that refuses to compile without a source of randomness. Otherwise empty.
 fn advice(project: &Path) -> String {
     let locked = fs::read_to_string(project.join("Cargo.lock")).unwrap_or_default();
     let found = ["getrandom", "uuid"].into_iter().find(|name| locked.contains(&format!("name = \"{name}\"")));
@@ -142,7 +142,8 @@ fn advice(project: &Path) -> String {
     found.map(advice).unwrap_or_default()
 }
 
-/// The file of the last module in cargo's messages. That is the project's own, since its dependencies come first.
+/// Returns the file of the last module in cargo's messages. That is the project's own, since its dependencies come
+/// first.
 fn module_of(messages: &str) -> Option<PathBuf> {
     let messages = messages.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
     let mut files = messages.filter(|message| message["reason"] == "compiler-artifact").flat_map(|message| {

@@ -105,7 +105,7 @@ fn loopback() -> String {
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum OpCase {
     Put(PutCase),
-    /// In a transaction.
+    /// A delete in a transaction.
     Delete(DeleteCase),
     /// A DeleteRange call. Next to other operations it can only be a delete in a transaction.
     #[serde(alias = "plain-delete")]
@@ -533,7 +533,7 @@ impl BackupCase {
         })
     }
 
-    /// Sorted by id, as on a member.
+    /// Returns the members, sorted by id as on a real member.
     pub(super) fn members(&self) -> Vec<ClusterMember> {
         let mut members = Vec::new();
         for ClusterMemberCase { id, name, learner, build } in &self.members {
@@ -543,7 +543,7 @@ impl BackupCase {
         members
     }
 
-    /// Cases for a store without a backup, with a recent one, and with one of last week.
+    /// Returns cases for a store without a backup, with a recent one, and with one of last week.
     fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
         let member = |id| ClusterMemberCase {
@@ -580,7 +580,7 @@ impl BackupCase {
 }
 
 impl TestCases {
-    /// The store that plugins read.
+    /// Returns the store that plugins read.
     pub(super) fn stored(&self) -> MemoryKv {
         MemoryKv::of(self.keys.iter().map(|kv| (&kv.key.0[..], kv.value.as_bytes(), kv.mod_revision)))
     }
@@ -631,7 +631,7 @@ fn suggested_ops(kind: OpKind, prefix: Option<&ManifestKey>) -> Vec<OpCase> {
 }
 
 impl CompactionCase {
-    /// Cases for a store with a hundred thousand revisions in two hours: idle, busy, and nearly full.
+    /// Returns cases for a store with a hundred thousand revisions in two hours: idle, busy, and nearly full.
     fn suggested() -> [Self; 3] {
         let now_ms = CtxCase::default().now_ms;
         let revision = 100_000;

@@ -105,7 +105,7 @@ fn choose(plugin: Plugin, wanted: Option<u64>) -> Result<PluginRevision> {
     })
 }
 
-/// One path for all spellings of a file, which need not exist yet.
+/// Returns one path for all spellings of a file, which need not exist yet.
 fn place_of(file: &Path) -> PathBuf {
     let whole = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
     let in_parent = || Some(fs::canonicalize(whole.parent()?).ok()?.join(whole.file_name()?));

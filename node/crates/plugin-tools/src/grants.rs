@@ -65,7 +65,7 @@ impl LocalGrants {
     }
 }
 
-/// The grants on one line.
+/// Returns the grants on one line.
 pub(super) fn text(granted: &PluginOutside) -> String {
     let server = |PluginHttpGrant { name, url, credentials }: &PluginHttpGrant| match credentials.as_str() {
         "" => format!("{name}={url}"),

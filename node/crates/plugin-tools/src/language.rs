@@ -11,7 +11,7 @@ use kuorum_plugin_host::PolicyKind;
 
 use super::sdk::{self, write_file};
 
-/// Only a directory with this file is ever replaced.
+/// The file that marks a copy of the SDK. Only a directory with this file is ever replaced.
 const MARK: (&str, &str) =
     ("DO-NOT-EDIT", "A copy of Kuorum's SDK. `kuorum plugin sdk` replaces this whole directory.\n");
 const DECLARATIONS: &str = "kuorum.d.ts";
@@ -26,7 +26,7 @@ pub(super) enum Language {
     Python,
 }
 
-/// The files below a directory, by their paths from there.
+/// Returns the files below a directory, by their paths from there.
 fn below(directory: &str) -> impl Iterator<Item = (&'static str, &'static str)> {
     OTHER_SDKS.iter().filter_map(move |(file, text)| Some((file.strip_prefix(directory)?, *text)))
 }
@@ -42,7 +42,7 @@ impl Language {
         marks.into_iter().find(|(file, _)| project.join(file).is_file()).map(|(_, language)| language)
     }
 
-    /// The source, the tests and the package description of a new project in Go or Python.
+    /// Returns the source, the tests and the package description of a new project in Go or Python.
     pub(super) fn sources(self, name: &str, kind: PolicyKind) -> Vec<(&'static str, String)> {
         let (directory, package) = match self {
             Self::Go => (
@@ -60,7 +60,7 @@ impl Language {
         below(&templates).map(|(file, text)| (file, text.to_owned())).chain([package]).collect()
     }
 
-    /// The command that runs a project's own tests.
+    /// Returns the command that runs a project's own tests.
     pub(super) fn test_command(self) -> &'static str {
         match self {
             Self::Rust => "cargo test",

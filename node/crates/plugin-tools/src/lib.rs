@@ -37,7 +37,7 @@ use kuorum_client::block_on;
 use kuorum_policy_file::builtin;
 
 use self::arguments::{PluginArgs, PluginCommand};
-/// An error has not been printed yet. With an exit code, the command has printed all.
+/// Runs a `plugin` command. The caller must print an error. With an exit code, the command has printed everything.
 pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCode> {
     let done = match command {
         PluginCommand::New(new) => new::create(output, &new),

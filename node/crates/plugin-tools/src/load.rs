@@ -20,7 +20,7 @@ use kuorum_policy_file::diff::{self, FieldChange};
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::loading::{self, is_ready, label, state, upload};
 use kuorum_policy_file::plan::{self, ClusterState};
-use kuorum_policy_file::preflight::{FailurePolicy, Subject, TriedRevision};
+use kuorum_policy_file::preflight::{FailurePolicy, PreflightRevision, Subject};
 use kuorum_policy_file::preview::{DRY_RUN, Preview};
 use kuorum_policy_file::rollout::read_plugins;
 use kuorum_policy_file::{builtin, policies, registry, unmatched, wildcard};
@@ -71,7 +71,7 @@ pub(super) async fn load(
     outcome
 }
 
-/// A component with its source, its manifest and its kinds.
+/// Returns a component with its source, its manifest and its kinds.
 async fn read_component(location: &ComponentLocation) -> Result<(Bytes, String, Manifest, Vec<PolicyKind>)> {
     let (component, source) = fetch(location).await?;
     let in_component = |problem: FileError| anyhow!("{location}: {problem}");
@@ -131,7 +131,7 @@ impl Attempt<'_> {
 
     async fn dry_run(&self, connection: &mut MemberConnection, content: &PluginLoad) -> Result<()> {
         let _token = connection.keep_token_alive();
-        let revision = TriedRevision::Unloaded(Box::new(content.clone()), Some(self.component.clone()));
+        let revision = PreflightRevision::Unloaded(Box::new(content.clone()), Some(self.component.clone()));
         let preview = self.preview(connection, content, Some(revision)).await;
         let mut preview = preview.map_err(|error| builtin::explain_unsigned(error, &content.source))?;
         let candidate = self.candidate(content).filter(|candidate| !plan::has_content(candidate, content));
@@ -144,14 +144,14 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Shows the preview of a revision that is loaded, and withdraws a new one that fails its trial.
+    /// Shows the preview of a revision that is loaded, and withdraws a new one that fails its preflight check.
     async fn preview_loaded(
         &self,
         connection: &mut MemberConnection,
         content: &PluginLoad,
         last: &PluginLoadProgress,
     ) -> Result<Preview> {
-        let revision = last.members.iter().any(is_ready).then_some(TriedRevision::Loaded(last.revision));
+        let revision = last.members.iter().any(is_ready).then_some(PreflightRevision::Loaded(last.revision));
         let preview = self.preview(connection, content, revision).await;
         if let Some(refusal) = preview.as_ref().err().filter(|_| !last.was_there) {
             let withdrawn = loading::withdraw(connection, self.state, &last.name, last.revision).await;
@@ -171,7 +171,7 @@ impl Attempt<'_> {
         &self,
         connection: &MemberConnection,
         content: &PluginLoad,
-        revision: Option<TriedRevision>,
+        revision: Option<PreflightRevision>,
     ) -> Result<Preview> {
         unmatched::warn(&self.component, &self.manifest, &content.config);
         let (mut after, started) = (InForce::of(self.state), (content.clone(), self.kinds.clone()));
@@ -218,7 +218,7 @@ impl Attempt<'_> {
         Ok(content)
     }
 
-    /// The prefixes, and the servers and directories, that the manifest asks for in vain.
+    /// Returns the prefixes, and the servers and directories, that the manifest asks for in vain.
     fn not_granted(&self, content: &PluginLoad) -> (Vec<Bytes>, Vec<&str>) {
         let prefixes = self.manifest.not_granted(&content.kv_read).into_iter().map(Bytes::copy_from_slice).collect();
         (prefixes, self.manifest.external_not_granted(&content.outside.clone().unwrap_or_default()))

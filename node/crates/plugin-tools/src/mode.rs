@@ -8,7 +8,7 @@ use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::effects::{Change, InForce, Scope};
 use kuorum_policy_file::plan::{self, ClusterState};
-use kuorum_policy_file::preflight::{FailurePolicy, PreflightFlags, Subject, TriedRevision};
+use kuorum_policy_file::preflight::{FailurePolicy, PreflightFlags, PreflightRevision, Subject};
 use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, Preview};
 use kuorum_policy_file::rollout::{await_limits, read_plugins, read_state, release_history};
 use kuorum_proto::kuorum::v1::{
@@ -51,7 +51,7 @@ pub(super) async fn activate(
         ..ModeChange::begin(connection, output, &flags.name, flags.run).await?
     };
     let newest = change.plugin().and_then(|plugin| plugin.candidate.as_ref().or(plugin.current.as_ref()));
-    // A candidate that is loaded meanwhile has not been tried.
+    // A candidate that is loaded meanwhile has had no preflight check.
     let revision = revision.or(newest.map(|newest| newest.number));
     change.make(connection, change.set_mode(flags, PluginMode::Enforce, revision)).await
 }
@@ -196,7 +196,7 @@ impl<'a> ModeChange<'a> {
         Ok(())
     }
 
-    /// Whether `--accept-loss` names the enforced revision of a restored plugin. Its notices then stay paused.
+    /// Returns whether `--accept-loss` names the enforced revision of a restored plugin. Its notices then stay paused.
     fn only_ends_hold(&self, after: Option<&Plugin>) -> bool {
         let (Some(before), Some(after)) = (self.plugin(), after) else { return false };
         let resumes_notices = before.are_notices_paused && !after.are_notices_paused;
@@ -218,7 +218,7 @@ impl<'a> ModeChange<'a> {
         Ok(inspected.members.into_iter().map(member).collect())
     }
 
-    /// The revision that a request enforces.
+    /// Returns the revision that a request enforces.
     fn subject(&self, request: &Request, after: Option<&Plugin>) -> Option<Subject> {
         let number = after.and_then(enforced)?.number;
         let is_new = self.plugin().and_then(enforced).is_none_or(|old| old.number != number);
@@ -228,10 +228,10 @@ impl<'a> ModeChange<'a> {
             // A second run changes nothing, so it has nothing to refuse. A rollback is the way out of an emergency.
             Request::SetMode(_) | Request::Rollback(_) | Request::Remove(_) => FailurePolicy::Nothing,
         };
-        Some(Subject::new(self.name, TriedRevision::Loaded(number), failure_policy))
+        Some(Subject::new(self.name, PreflightRevision::Loaded(number), failure_policy))
     }
 
-    /// The effect of a change that leaves the plugin as `plugin`.
+    /// Returns the effect of a change that leaves the plugin as `plugin`.
     fn effect(&self, plugin: Option<&Plugin>) -> Change<'_> {
         let (name, state) = (self.name, &self.before);
         let now =

@@ -60,7 +60,7 @@ const INLINE_VALUE: &str =
 const SOME_DELETES: &str =
     "#   \"delete\"        only the deletes of a transaction that also puts a key or deletes a range\n";
 
-/// For periodic plugins in Go and Python.
+/// The limits in the manifest of a periodic plugin in Go or Python.
 const RUNTIME_LIMITS: &str = "
 # For a long timeline, or thousands of backups.
 [limits]
@@ -115,7 +115,7 @@ impl Template {
         Self { source, config, manifest }
     }
 
-    /// The first line of the source says what the plugin does.
+    /// Returns the first line of the source, which says what the plugin does.
     fn description(&self) -> &'static str {
         let first = self.source.lines().next().unwrap_or_default();
         first.trim_start_matches("//!").trim().trim_end_matches('.')
@@ -229,14 +229,14 @@ fn check_sdk(directory: &Path) -> Result<PathBuf> {
     fs::canonicalize(directory).with_context(|| directory.display().to_string())
 }
 
-/// The SDK of Kuorum's source, if the project is in its directory `plugins`. That makes it a member of Kuorum's
+/// Returns the SDK of Kuorum's source, if the project is in its directory `plugins`. That makes it a member of Kuorum's
 /// workspace.
 fn sdk_of_workspace(project: &Path) -> Option<PathBuf> {
     let plugins = project.parent().filter(|parent| parent.ends_with("plugins"))?;
     check_sdk(&plugins.with_file_name(SDK_DIRECTORY)).ok()
 }
 
-/// The files that a project has in any language with a build. `sdk` is the path by which it depends on the SDK.
+/// Returns the files that a project has in any language with a build. `sdk` is the path by which it depends on the SDK.
 fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'static str, String)> {
     let template = Template::of(kind);
     let description = template.description();

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::arguments::RecordArgs;
-use super::recording::{RecordingWriter, Room};
+use super::recording::{RecordingSpace, RecordingWriter};
 
 /// The most bytes that are recorded of a value. A request hands plugins no more than this.
 const VALUE_BYTES_MAX: u32 = 8 << 10;
@@ -47,9 +47,9 @@ pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, rec
     let mut records = stream::select_all(sources);
     // The file is created once every member responds, so that a mistake leaves none behind.
     let mut file = RecordingWriter::create(&record.out, record.max_bytes)?;
-    let mut room = copy_keys(members, record, &mut file).await?;
+    let mut space = copy_keys(members, record, &mut file).await?;
     output::say(&format!("recording {}", members.endpoints.join(", ")));
-    if room == Room::Left {
+    if space == RecordingSpace::Left {
         let stopped = async {
             tokio::select! {
                 () = sleep(record.duration) => {}
@@ -60,12 +60,12 @@ pub(super) async fn record(members: &ClusterEndpoints, output: OutputFormat, rec
             timeout(DRAIN_TIMEOUT, ping_all(members)).await.ok();
             sleep(DRAIN_DELAY).await;
         };
-        room = match write_until(&mut records, &mut file, stopped).await? {
-            Room::Left => write_until(&mut records, &mut file, drained).await?,
-            Room::Exhausted => Room::Exhausted,
+        space = match write_until(&mut records, &mut file, stopped).await? {
+            RecordingSpace::Left => write_until(&mut records, &mut file, drained).await?,
+            RecordingSpace::Exhausted => RecordingSpace::Exhausted,
         };
     }
-    report(output, record, &file, room);
+    report(output, record, &file, space);
     Ok(())
 }
 
@@ -74,13 +74,13 @@ async fn write_until(
     records: &mut (impl Stream<Item = Result<PluginRecords>> + Unpin),
     file: &mut RecordingWriter,
     end: impl Future,
-) -> Result<Room> {
+) -> Result<RecordingSpace> {
     let mut end = pin!(end);
     loop {
         tokio::select! {
-            _ = &mut end => return Ok(Room::Left),
-            Some(records) = records.next() => if file.add(&records?)? == Room::Exhausted {
-                return Ok(Room::Exhausted);
+            _ = &mut end => return Ok(RecordingSpace::Left),
+            Some(records) = records.next() => if file.add(&records?)? == RecordingSpace::Exhausted {
+                return Ok(RecordingSpace::Exhausted);
             }
         }
     }
@@ -146,9 +146,13 @@ impl MemberStream<'_> {
 }
 
 /// Copies the keys that plugins may read, as of one revision. Stops if the file is full.
-async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut RecordingWriter) -> Result<Room> {
+async fn copy_keys(
+    members: &ClusterEndpoints,
+    record: &RecordArgs,
+    file: &mut RecordingWriter,
+) -> Result<RecordingSpace> {
     if record.kv_read.is_empty() {
-        return Ok(Room::Left);
+        return Ok(RecordingSpace::Left);
     }
     let mut store = KvClient::new(MemberConnection::open(members).await?.service).max_decoding_message_size(usize::MAX);
     let mut revision = 0;
@@ -170,18 +174,18 @@ async fn copy_keys(members: &ClusterEndpoints, record: &RecordArgs, file: &mut R
                 PluginRecord { what: Some(What::Key(key)) }
             };
             let records = found.kvs.into_iter().map(to_record).collect();
-            if file.add(&PluginRecords { records, left_out: 0 })? == Room::Exhausted {
-                return Ok(Room::Exhausted);
+            if file.add(&PluginRecords { records, left_out: 0 })? == RecordingSpace::Exhausted {
+                return Ok(RecordingSpace::Exhausted);
             }
             if !found.more {
                 break;
             }
         }
     }
-    Ok(Room::Left)
+    Ok(RecordingSpace::Left)
 }
 
-fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, room: Room) {
+fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, space: RecordingSpace) {
     let counts = &file.counts;
     let left_out = file.counts.left_out;
     let path = record.out.display();
@@ -193,11 +197,11 @@ fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, roo
             "questions": counts.inputs,
             "keys": counts.keys,
             "left_out": counts.left_out,
-            "is_full": room == Room::Exhausted,
+            "is_full": space == RecordingSpace::Exhausted,
         })),
         OutputFormat::Table => output::line(&format!("{path}: {} requests, {} bytes", counts.requests, file.bytes)),
     }
-    if room == Room::Exhausted {
+    if space == RecordingSpace::Exhausted {
         output::say(&format!("{path} has reached --max-bytes, so the recording stopped early"));
     }
     if left_out > 0 {

@@ -44,7 +44,7 @@ impl RecordingCounts {
 
 /// Whether a recording can take more records.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Room {
+pub(super) enum RecordingSpace {
     Left,
     Exhausted,
 }
@@ -69,14 +69,14 @@ impl RecordingWriter {
     }
 
     /// Adds records, unless they would exceed the size limit.
-    pub(super) fn add(&mut self, records: &PluginRecords) -> Result<Room> {
+    pub(super) fn add(&mut self, records: &PluginRecords) -> Result<RecordingSpace> {
         let frame = frame(records);
         if self.bytes + frame.len() as u64 > self.bytes_max {
-            return Ok(Room::Exhausted);
+            return Ok(RecordingSpace::Exhausted);
         }
         self.write(&frame)?;
         self.counts.add(records);
-        Ok(Room::Left)
+        Ok(RecordingSpace::Left)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
@@ -128,7 +128,7 @@ impl RecordingReader {
         }
     }
 
-    /// The next records. `None` at the end, or where the file is truncated.
+    /// Returns the next records. `None` at the end, or where the file is truncated.
     pub(super) fn next(&mut self) -> Result<Option<PluginRecords>> {
         let header = self.read(HEADER_BYTES)?;
         let Some(numbers) = header.as_chunks::<4>().0.get(..3).filter(|_| header.len() == HEADER_BYTES) else {
@@ -208,10 +208,10 @@ mod tests {
     fn written(path: &Path) -> Vec<u8> {
         let mut writer = RecordingWriter::create(path, 1 << 20).unwrap();
         let key = PluginRecordedKey { key: "k".into(), value: "v".into(), mod_revision: 3 };
-        assert_eq!(writer.add(&records(What::Key(key))).unwrap(), Room::Left);
+        assert_eq!(writer.add(&records(What::Key(key))).unwrap(), RecordingSpace::Left);
         for peer in ["a", "b"] {
             let request = PluginRecordedRequest { peer: peer.to_owned(), ..PluginRecordedRequest::default() };
-            assert_eq!(writer.add(&records(What::Request(request))).unwrap(), Room::Left);
+            assert_eq!(writer.add(&records(What::Request(request))).unwrap(), RecordingSpace::Left);
         }
         let bytes = std::fs::read(path).unwrap();
         assert_eq!(writer.bytes, bytes.len() as u64);
@@ -270,7 +270,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut writer = RecordingWriter::create(&directory.path().join("r"), 100).unwrap();
         let request = || records(What::Request(PluginRecordedRequest::default()));
-        while writer.add(&request()).unwrap() == Room::Left {}
+        while writer.add(&request()).unwrap() == RecordingSpace::Left {}
         assert!(writer.counts.requests > 0 && writer.bytes <= 100, "{}", writer.bytes);
     }
 }

@@ -138,10 +138,10 @@ struct Comparison<'a> {
     name: String,
     output: OutputFormat,
     new: Instances<'a>,
-    /// `None` compares with the recorded outcomes.
+    /// The old plugin. `None` compares with the recorded outcomes.
     old: Option<Instances<'a>>,
     counts: ReplayCounts,
-    /// The new plugin's standing notices, by kind.
+    /// The new plugin's active notices, by kind.
     notices: [Vec<PluginNotice>; PolicyKind::ALL.len()],
 }
 
@@ -233,13 +233,13 @@ impl Comparison<'_> {
 
     /// Prints the notices that begin or change. They are not compared, since they decide nothing.
     fn show_notices(&mut self, kind: PolicyKind, raised: Vec<PluginNotice>) {
-        let standing = &mut self.notices[kind as usize];
+        let active = &mut self.notices[kind as usize];
         for PluginNotice { name, severity, text } in
-            raised.iter().filter(|new| !standing.iter().any(|old| is_same_notice(old, new)))
+            raised.iter().filter(|new| !active.iter().any(|old| is_same_notice(old, new)))
         {
             output::say(&format!("the new plugin would raise the notice {name} ({severity}): {text}"));
         }
-        *standing = raised;
+        *active = raised;
     }
 
     /// Prints the summary. Returns whether nothing differs and no request failed open.
@@ -299,8 +299,8 @@ fn no_answer(failure: &str) -> String {
     format!("no answer: {failure}")
 }
 
-/// The outcome of a request, as a verdict of this plugin. `None` if another plugin refused it, since that one would do
-/// so again.
+/// Returns the outcome of a request, as a verdict of this plugin. `None` if another plugin refused it, since that one
+/// would do so again.
 fn recorded_verdict(outcome: &PluginRecordedOutcome, plugin: &str) -> Option<CallResult<Verdict>> {
     match outcome.verdict() {
         PluginRecordedVerdict::Allowed => Some(Ok(Verdict::Allow)),
@@ -325,7 +325,7 @@ fn passes(answer: &CallResult<Verdict>) -> bool {
     matches!(answer, Ok(Verdict::Allow | Verdict::Warn(_)))
 }
 
-/// Whether two answers decide alike. Their messages may differ.
+/// Returns whether two answers decide alike. Their messages may differ.
 fn decide_alike(old: &CallResult<Verdict>, new: &CallResult<Verdict>) -> bool {
     match (old, new) {
         (Ok(Verdict::Deny { code: old, .. }), Ok(Verdict::Deny { code: new, .. })) => old == new,
@@ -350,7 +350,7 @@ fn call_fresh(prepared: &PreparedPlugin, name: &str, input: &PluginRecordedQuest
     Ok(Some(PeriodicAnswer { kind: case.kind, answer, notices: instance.notices().to_vec() }))
 }
 
-/// The answer that the plugin gave during the recording.
+/// Returns the answer that the plugin gave during the recording.
 fn recorded_answer(input: &PluginRecordedQuestion) -> CallResult<Value> {
     if input.failure.is_empty() {
         serde_json::from_str(&input.answer).map(without_reason).map_err(|error| error.to_string())
@@ -372,7 +372,7 @@ struct Difference {
     kind: PolicyKind,
     unix_ms: u64,
     member: u64,
-    /// Empty for a request without a user.
+    /// The user. Empty for a request without a user.
     user: String,
     input: String,
     old: String,

@@ -85,7 +85,7 @@ pub(super) fn write_file(file: &Path, text: &str) -> Result<()> {
     fs::write(file, text).with_context(|| file.display().to_string())
 }
 
-/// The package, features and dependencies of a Cargo.toml of the SDK, with the workspace's line for each
+/// Returns the package, features and dependencies of a Cargo.toml of the SDK, with the workspace's line for each
 /// `KEY.workspace = true`.
 fn without_workspace(package: &str) -> String {
     let mut text = MARK.to_owned();

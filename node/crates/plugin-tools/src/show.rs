@@ -45,7 +45,7 @@ pub(super) async fn list(connection: &mut MemberConnection, output: OutputFormat
                 .filter(|(_, revision)| revision.mode() != PluginMode::Off)
             {
                 if let Some(failure) = output::status_of(&response.standings, name, revision.number)
-                    .and_then(|standing| standing.call_failures.first())
+                    .and_then(|status| status.call_failures.first())
                 {
                     output::line(&format!(
                         "last failure of {name}, revision {}: {}",
@@ -77,7 +77,7 @@ fn show_overruled(state: &ClusterState) {
     }
 }
 
-/// A row of the table. The health is that of the current revision, or else of the candidate, on the member that
+/// Returns a row of the table. The health is that of the current revision, or else of the candidate, on the member that
 /// responded. It also says how many members could not prepare that revision.
 fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     let with_mode = |revision: &Option<PluginRevision>| {
@@ -99,7 +99,7 @@ fn row(plugin: &Plugin, statuses: &[PluginStanding]) -> Vec<String> {
     vec![plugin.name.clone(), with_mode(&plugin.current), with_mode(&plugin.candidate), previous, health, changed]
 }
 
-/// A revision's health, with the earliest failure of its backups.
+/// Returns a revision's health, with the earliest failure of its backups.
 fn health_text(status: &PluginStanding) -> String {
     let here = view::health_text(status);
     let loss = (!status.backup_loss.is_empty()).then(|| "backups lost (see `kuorum backup list`)".to_owned());
@@ -251,7 +251,7 @@ fn describe(label: &str, revision: &PluginRevision, members: &[PluginMember], st
     output::table(rows.into_iter().map(|(label, text)| vec![label, text]).collect());
 }
 
-/// The effective limits. If the member does not know them, those that the operator set.
+/// Returns the effective limits. If the member does not know them, those that the operator set.
 fn limits_text(revision: &PluginRevision, status: Option<&PluginStanding>) -> String {
     let effective = status.and_then(|status| status.limits);
     let limits = effective.or(revision.limits).unwrap_or_default();

@@ -151,7 +151,7 @@ fn period(text: &str) -> Result<Span, String> {
     Some(text.parse::<Span>()?).filter(|span| span.0 >= 1_000).ok_or_else(|| "expected at least 1s".to_owned())
 }
 
-/// The kinds that are simulated. Without one, the error names the command that tries the plugin.
+/// Returns the kinds that are simulated. Without one, the error names the command that tries the plugin.
 fn simulated_kinds(kinds: &[PolicyKind]) -> Result<Vec<PolicyKind>> {
     let simulated: Vec<PolicyKind> =
         kinds.iter().copied().filter(|kind| plugin_simulator::KINDS.contains(kind)).collect();

@@ -83,7 +83,7 @@ async fn show(
     Ok(())
 }
 
-/// Returns false if standard output is closed.
+/// Prints a line. Returns false if standard output is closed.
 fn write(line: &PluginTailLine, output: OutputFormat) -> bool {
     match output {
         OutputFormat::Json => output::try_line(&as_json(line).to_string()),
@@ -128,8 +128,8 @@ pub(super) fn as_json(line: &PluginTailLine) -> serde_json::Value {
     value
 }
 
-/// A line for people: time of day (UTC), revision, mode, and what happened. Empty fields are left out. A line of the
-/// history also has its date and its member.
+/// Returns a line for people: time of day (UTC), revision, mode, and what happened. Empty fields are left out. A line
+/// of the history also has its date and its member.
 pub(super) fn as_text(line: &PluginTailLine) -> String {
     let mut fields = match line.member_id {
         0 => vec![time_of_day(line.unix_ms)],
@@ -172,7 +172,7 @@ pub(super) fn as_text(line: &PluginTailLine) -> String {
     fields.join(" ")
 }
 
-/// The time of day in UTC.
+/// Returns the time of day in UTC.
 pub(super) fn time_of_day(unix_ms: i64) -> String {
     let ms = unix_ms.rem_euclid(86_400_000);
     let seconds = ms / 1_000;

@@ -119,7 +119,7 @@ impl LargeBackup {
         Ok(self)
     }
 
-    /// The line for a backup that has passed.
+    /// Returns the line for a backup that has passed.
     pub(super) fn text(&self) -> Option<String> {
         let backup = whole_mebibytes(self.bytes);
         let memory = whole_mebibytes(self.memory_bytes);
@@ -178,7 +178,7 @@ impl TestBackup {
         Ok(())
     }
 
-    /// The outer error is the plugin's. The inner one is a wrong answer.
+    /// Stores the backup and reads it back. The outer error is a failed call. The inner one is a wrong answer.
     fn store_and_read(&mut self, prepared: &PreparedPlugin) -> Result<Result<(), &'static str>, PluginFailure> {
         let mut upload = prepared.begin_backup(meta(&self.id, self.bytes))?;
         let mut hash = Sha256::new();

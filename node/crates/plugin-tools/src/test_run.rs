@@ -156,7 +156,7 @@ impl Case<'_> {
         }
     }
 
-    /// The state to begin with and the expected one, where the case gives them.
+    /// Returns the state to begin with and the expected one, where the case gives them.
     fn states(&self) -> (Option<&Value>, Option<&Value>) {
         let (given, expected) = match self {
             Case::Admission(_) => return (None, None),
@@ -192,7 +192,7 @@ impl Case<'_> {
         }
     }
 
-    /// The kind, the title, and the expected prefix of the answer.
+    /// Returns the kind, the title, and the expected prefix of the answer.
     fn describe(&self) -> (PolicyKind, String, Option<String>) {
         match self {
             Case::Admission(case) => (PolicyKind::Admission, case.title(), case.expect.clone()),
@@ -203,7 +203,7 @@ impl Case<'_> {
     }
 }
 
-/// Why a member would not call the plugin for these operations. `None` if it would.
+/// Returns why a member would not call the plugin for these operations. `None` if it would.
 fn not_asked(prepared: &PreparedPlugin, ops: &[Op<'_>]) -> Option<&'static str> {
     if ops
         .iter()
@@ -315,7 +315,7 @@ fn decision_text(decision: &Decision) -> String {
 }
 
 impl CaseResult {
-    /// The problem with the answers, in a sentence. `None` if all is well.
+    /// Returns the problem with the answers, in a sentence. `None` if all is well.
     fn problem(&self) -> Option<String> {
         let [first, second] = &self.fresh;
         if second.text != first.text {
@@ -380,8 +380,8 @@ pub(super) fn shortened(text: &str) -> String {
     shown
 }
 
-/// Whether an answer begins with the expected text, and that text ends with a whole value: a number, a word, a prefix
-/// or a list. Within a message or a reason, only a number must be whole.
+/// Returns whether an answer begins with the expected text, and that text ends with a whole value: a number, a word, a
+/// prefix or a list. Within a message or a reason, only a number must be whole.
 fn meets(answer: &str, expected: &str) -> bool {
     let Some(rest) = answer.strip_prefix(expected) else { return false };
     let Some(next) = rest.chars().next().filter(|_| !expected.is_empty()) else { return true };

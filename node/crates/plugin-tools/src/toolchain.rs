@@ -157,13 +157,13 @@ impl RustcFlags {
     }
 }
 
-/// The output of the compiler that cargo starts in this directory.
+/// Returns the output of the compiler that cargo starts in this directory.
 fn query_rustc(project: &Path, arguments: &[&str]) -> Option<String> {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc"));
     output_of(Command::new(rustc).current_dir(project).args(arguments))
 }
 
-/// Whether the compiler that cargo starts in this directory has the target's library.
+/// Returns whether the compiler that cargo starts in this directory has the target's library.
 fn has_target(project: &Path) -> bool {
     let Some(libraries) = query_rustc(project, &["--print", "target-libdir", "--target", TARGET]) else { return false };
     let Ok(entries) = fs::read_dir(libraries.trim_end()) else { return false };
@@ -176,15 +176,15 @@ fn output_of(command: &mut Command) -> Option<String> {
     String::from_utf8(output.stdout).ok()
 }
 
-/// Whether Debian's compiler, the source of its standard library, and the linker are there.
+/// Returns whether Debian's compiler, the source of its standard library, and the linker are there.
 fn has_debian() -> bool {
     let Some(sysroot) = output_of(Command::new(DEBIAN_RUSTC).args(["--print", "sysroot"])) else { return false };
     let library = Path::new(sysroot.trim_end()).join("lib/rustlib/src/rust/library");
     library.join("std").is_dir() && Path::new(DEBIAN_LINKER).is_file()
 }
 
-/// The sysroot with the standard library for Debian's compiler. It is built if it is missing. Its name holds hashes of
-/// the compiler's version and of the library, so cargo notices a new build.
+/// Returns the sysroot with the standard library for Debian's compiler. It is built if it is missing. Its name holds
+/// hashes of the compiler's version and of the library, so cargo notices a new build.
 fn find_or_build_sysroot() -> Result<PathBuf> {
     let cache = cache_dir()?;
     let version = output_of(Command::new(DEBIAN_RUSTC).arg("-vV"));

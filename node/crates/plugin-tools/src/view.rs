@@ -23,7 +23,7 @@ pub(super) fn health_text(status: &PluginStanding) -> &'static str {
     }
 }
 
-/// A plugin as JSON. `here` is a revision's status on the member that responded, if it is known.
+/// Returns a plugin as JSON. `here` is a revision's status on the member that responded, if it is known.
 pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
     let slot = |slot: &Option<PluginRevision>| {
         let Some(stored) = slot else { return Value::Null };
@@ -81,7 +81,7 @@ fn change(change: &PluginChange) -> Value {
     json!({ "change": change, "revision": revision, "user": user, "remote": remote, "at_ms": at_ms })
 }
 
-/// The author of a change: the user, or the address of an anonymous caller.
+/// Returns the author of a change: the user, or the address of an anonymous caller.
 pub(super) fn author(change: &PluginChange) -> &str {
     match change.user.as_str() {
         "" => change.remote.rsplit_once(':').map_or(change.remote.as_str(), |(address, _)| address),

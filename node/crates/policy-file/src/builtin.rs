@@ -26,7 +26,7 @@ pub fn all() -> impl Iterator<Item = Builtin> {
     BUILTINS.iter().map(Builtin)
 }
 
-/// Whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
+/// Returns whether a path is `builtin:NAME`. A file with such a name is written as `./builtin:NAME`.
 pub fn is_named(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().starts_with(SCHEME.as_bytes())
 }
@@ -40,7 +40,7 @@ pub fn find(name: &str) -> Result<Builtin> {
     })
 }
 
-/// A remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
+/// Returns a remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
 pub fn hint(path: &Path) -> String {
     let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
     builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name())).unwrap_or_default()
@@ -83,7 +83,7 @@ impl Builtin {
         Ok(component.into())
     }
 
-    /// The plugin as a row of the table, and as JSON.
+    /// Returns the plugin as a row of the table, and as JSON.
     pub fn describe(&self) -> Result<(Vec<String>, Value)> {
         let component = self.component()?;
         let source = format!("{SCHEME}{}", self.0.name);

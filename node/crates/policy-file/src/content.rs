@@ -42,7 +42,7 @@ pub struct ConfigFlags {
 }
 
 impl ConfigFlags {
-    /// The JSON that the plugin is given. Empty if there is no configuration.
+    /// Returns the JSON that the plugin is given. Empty if there is no configuration.
     pub fn text(&self) -> Result<String> {
         let text = match &self.config {
             Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
@@ -101,7 +101,7 @@ pub fn read_signature(path: &Path) -> Result<Bytes> {
     Ok(signature.into())
 }
 
-/// The plugin to prepare, with read access to all prefixes that it requests.
+/// Returns the plugin to prepare, with read access to all prefixes that it requests.
 pub fn source(
     manifest: &Manifest,
     component: Bytes,

@@ -33,7 +33,7 @@ impl FieldChange {
     }
 }
 
-/// The differences between two revisions.
+/// Returns the differences between two revisions.
 pub fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
     let [before, after] = [before, after].map(|content| fields(content.clone(), PluginMode::Off));
     let mut changes = Vec::new();
@@ -41,8 +41,8 @@ pub fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
     changes
 }
 
-/// The differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so that is
-/// all but a new grant or limit. Even a new rule may be an exception.
+/// Returns the differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so
+/// that is all but a new grant or limit. Even a new rule may be an exception.
 pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
     let describe = |FieldChange { field, before, after }| match (before, after) {
         _ if field == "signature" => None,
@@ -71,7 +71,7 @@ enum Action {
 }
 
 impl Action {
-    /// The sign and the words for people, and the name in JSON.
+    /// Returns the sign and the words for people, and the name in JSON.
     fn texts(self) -> (char, &'static str, &'static str) {
         match self {
             Self::Create => ('+', "new", "create"),
@@ -115,7 +115,7 @@ pub fn json(plan: &Plan<'_>) -> Value {
     })
 }
 
-/// The number of plugins that change, and the quota if it does.
+/// Returns the number of plugins that change, and the quota if it does.
 pub fn count(plan: &Plan<'_>) -> String {
     match plan.changed_names().count() + usize::from(plan.quota.is_some()) {
         1 => "1 change".to_owned(),
@@ -161,7 +161,7 @@ fn named<'a>(plan: &PluginPlan<'a>) -> PluginDiff<'a> {
     PluginDiff { name, action: if leading.is_some() { Action::Update } else { Action::Create }, changes }
 }
 
-/// A revision with the keys of the file. Whatever is not set is left out.
+/// Returns a revision with the keys of the file. Whatever is not set is left out.
 fn fields(content: PluginLoad, mode: PluginMode) -> Value {
     let PluginLoad { sha256, config, kv_read, limits, signature, outside, .. } = plan::normalized(content);
     let mut fields = json!({

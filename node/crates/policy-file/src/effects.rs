@@ -1,6 +1,7 @@
 //! Says what a change of the policies weakens, and which rules can't do what they seem to. Nothing here does I/O.
 //!
-//! Every command compares the plugins in force before and after it, so all word one effect alike.
+//! Every command compares the plugins in force before and after it, so all commands describe an effect in the same
+//! words.
 
 mod history;
 
@@ -32,7 +33,7 @@ impl InForce {
         Self(enforced.collect())
     }
 
-    /// The kinds for which an enforced plugin has no effect, each with the plugin that decides.
+    /// Returns the kinds for which an enforced plugin has no effect, each with the plugin that decides.
     pub fn overruling(&self, name: &str) -> Vec<(PolicyKind, &str)> {
         let Some((_, kinds)) = self.0.get(name) else { return Vec::new() };
         let mut overruling = Vec::new();
@@ -44,7 +45,7 @@ impl InForce {
         overruling
     }
 
-    /// The plugin that decides for a kind other than admission: the first by name.
+    /// Returns the plugin that decides for a kind other than admission: the first by name.
     pub(crate) fn decider(&self, kind: PolicyKind) -> Option<&PluginLoad> {
         self.0.values().find(|(_, kinds)| kinds.contains(&kind)).map(|(content, _)| content)
     }
@@ -65,11 +66,12 @@ pub enum Scope<'a> {
     Load,
     /// A change of this plugin's mode, or its removal.
     Mode(&'a str),
-    /// The same, and the operator accepts the loss of the history that it, or the policy before it, has kept.
+    /// A change of this plugin's mode, where the operator accepts the loss of the history that the plugin, or the
+    /// policy before it, has kept.
     AcceptedLoss(&'a str),
     /// A change of any number of plugins.
     Plan,
-    /// The same, and the operator accepts the loss of the history that is held for those.
+    /// A change of any number of plugins, where the operator accepts the loss of the history that is held for them.
     AcceptedPlan,
 }
 
@@ -77,20 +79,20 @@ impl Change<'_> {
     /// Says what the change weakens, what becomes of history and backups, and what can't take effect.
     pub fn warnings(&self) -> Vec<String> {
         let Self { state, after, .. } = self;
-        let idle = self.started.iter().flat_map(|(content, kinds)| of_revision(state, after, content, kinds));
+        let idle = self.started.iter().flat_map(|(content, kinds)| revision_warnings(state, after, content, kinds));
         let when = if self.scope == Scope::Load { "once activated, " } else { "" };
-        let mut effects = of_change(state, after);
-        effects.extend(self.of_displaced());
-        effects.extend(self.of_history());
+        let mut effects = change_warnings(state, after);
+        effects.extend(self.displacement_warnings());
+        effects.extend(self.history_warning());
         if self.scope != Scope::Load {
-            effects.extend(self.of_replaced_history());
-            effects.extend(self.of_dropped_revision());
+            effects.extend(self.replaced_history_warning());
+            effects.extend(self.dropped_revision_warning());
         }
         effects.into_iter().map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
     }
 
     /// Says which flags and plugins a new decider displaces.
-    fn of_displaced(&self) -> Vec<String> {
+    fn displacement_warnings(&self) -> Vec<String> {
         let before = InForce::of(self.state);
         let mut warnings = Vec::new();
         for kind in PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission) {
@@ -120,7 +122,7 @@ impl Change<'_> {
         warnings
     }
 
-    /// The flags of the member that was asked, if a plugin of this kind overrides them.
+    /// Returns the flags of the member that was asked, if a plugin of this kind overrides them.
     fn displaced_flags(&self, kind: PolicyKind) -> Option<String> {
         let has_target_flag = self.state.facts.as_ref()?.has_backup_dir;
         let has_target = has_target_flag || self.after.decider(PolicyKind::BackupTarget).is_some();
@@ -142,8 +144,8 @@ impl Change<'_> {
     }
 }
 
-/// The warnings for a change from `state` to `after`.
-fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
+/// Returns the warnings for a change from `state` to `after`.
+fn change_warnings(state: &ClusterState, after: &InForce) -> Vec<String> {
     let before = InForce::of(state);
     let mut warnings = Vec::new();
     for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
@@ -160,7 +162,8 @@ fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
             .filter(|old| !kinds.is_empty() && !kinds.contains(old));
         warnings
             .extend(lost.map(|kind| format!("{name} is no longer of the kind {}; {}", kind.as_str(), end_of(*kind))));
-        // The trial shows the old policy beside the new. A member that tells nothing of its tail is too old for that.
+        // The preflight check shows the old policy beside the new. A member that reports nothing about its tail is too
+        // old for that.
         let has_forecast = state.facts.as_ref().is_some_and(|facts| facts.has_backup_tail.is_some());
         if has_forecast && !kinds.is_empty() && kinds.iter().all(|kind| kind.is_periodic()) {
             warnings.extend(lost_receivers(&before, new));
@@ -191,11 +194,11 @@ fn of_change(state: &ClusterState, after: &InForce) -> Vec<String> {
             }),
         );
     }
-    warnings.extend(of_schedule(state, [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule))));
+    warnings.extend(schedule_warning(state, [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule))));
     warnings
 }
 
-/// The warnings for the receivers that an enforced plugin no longer posts to. No trial shows that.
+/// Returns the warnings for the receivers that an enforced plugin no longer posts to. No preflight check shows that.
 fn lost_receivers(before: &InForce, new: &PluginLoad) -> Vec<String> {
     let Some((old, _)) = before.0.get(&new.name) else { return Vec::new() };
     let [old_grants, new_grants] = [old, new].map(|content| content.outside.clone().unwrap_or_default().http);
@@ -216,7 +219,7 @@ fn end_of(kind: PolicyKind) -> &'static str {
     }
 }
 
-fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<String> {
+fn schedule_warning(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<String> {
     let [old, new] = sides.map(|side| side.map(|content| (&content.sha256, plan::config_value(&content.config))));
     let count = state.facts.as_ref().map_or(0, |facts| facts.backups);
     if old == new || (old.is_none() && count == 0) {
@@ -236,8 +239,8 @@ fn of_schedule(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Option<
     ))
 }
 
-/// The warnings for a revision that can't take effect in this cluster, beside the plugins of `after`.
-fn of_revision(state: &ClusterState, after: &InForce, content: &PluginLoad, kinds: &[PolicyKind]) -> Vec<String> {
+/// Returns the warnings for a revision that can't take effect in this cluster, beside the plugins of `after`.
+fn revision_warnings(state: &ClusterState, after: &InForce, content: &PluginLoad, kinds: &[PolicyKind]) -> Vec<String> {
     let (Some(facts), name, mut warnings) = (&state.facts, &content.name, Vec::new()) else { return Vec::new() };
     if kinds.contains(&PolicyKind::Admission)
         && !facts.auth_enabled

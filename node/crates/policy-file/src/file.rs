@@ -21,11 +21,11 @@ use super::content::{ComponentLocation, location};
 /// A parsed file, whose paths are resolved.
 #[derive(Debug)]
 pub(crate) struct PolicyFile {
-    /// Sorted by name.
+    /// The plugins, sorted by name.
     pub plugins: Vec<PluginEntry>,
-    /// `None` leaves the quota as it is.
+    /// The wanted quota. `None` leaves the quota as it is.
     pub quota: Option<QuotaSize>,
-    /// Why the file may have been cut off, if there is a sign of that.
+    /// Why the file may be truncated, if there is a sign of that.
     pub doubt: Option<String>,
 }
 
@@ -56,7 +56,7 @@ struct FileTable {
     plugins: Option<Spanned<BTreeMap<Spanned<String>, PluginTable>>>,
 }
 
-/// The keys are named like the flags of `load`.
+/// One plugin's table in the file. Its keys are named like the flags of `load`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table [plugins.NAME]")]
 struct PluginTable {
@@ -175,8 +175,8 @@ impl Source<'_> {
         })
     }
 
-    /// Whether a table is written in braces. An empty one is then meant, while a bare heading may be where the file was
-    /// cut.
+    /// Returns whether a table is written in braces. An empty one is then meant, while a bare heading may be where the
+    /// file was truncated.
     fn is_inline<T>(&self, table: &Spanned<T>) -> bool {
         self.text[table.span()].starts_with('{')
     }

@@ -1,4 +1,4 @@
-//! The policy file of a member that founds a cluster. The member applies it as `apply` would, over a connection to
+//! The policy file of a member that bootstraps a cluster. The member applies it as `apply` would, over a connection to
 //! itself.
 
 use std::os::unix::net::UnixStream;
@@ -18,7 +18,7 @@ use super::plan::{self, ClusterState, Plan, Unnamed};
 use super::policies::{self, Policies, WantedPlugin};
 use super::rollout::{self, Rollout, RolloutFlags};
 
-/// The time for the founders to prepare one plugin. All of them compile at once, maybe on one machine.
+/// The time for the initial members to prepare one plugin. All of them compile at once, maybe on one machine.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -33,14 +33,14 @@ impl InitialPolicies {
         for wanted in &policies.plugins {
             wanted.check_signature(trusted_keys)?;
         }
-        policies::try_out(policies.plugins.iter(), Some(external))?;
+        policies::check_locally(policies.plugins.iter(), Some(external))?;
         for warning in policies.plugins.iter().flat_map(|wanted| &wanted.warnings) {
             warn!("an initial plugin is missing a grant", problem = warning.as_str());
         }
         Ok(Self(policies))
     }
 
-    /// The plugin that is to store the backups.
+    /// Returns the plugin that is to store the backups.
     pub fn backup_target(&self) -> Option<&WantedPlugin> {
         let mut enforced = self.0.plugins.iter().filter(|wanted| wanted.mode == PluginMode::Enforce);
         enforced.find(|wanted| wanted.kinds.contains(&PolicyKind::BackupTarget))

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A plan depends only on the file and the cluster's state, so a run that was interrupted leaves nothing that the next
-//! does not see. `apply`, `configure` and a founding member ([`initial`]) use the same plan and rollout.
+//! does not see. `apply`, `configure` and an initial member ([`initial`]) use the same plan and rollout.
 
 pub mod builtin;
 pub mod content;

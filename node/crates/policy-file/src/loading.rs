@@ -54,7 +54,7 @@ pub async fn upload(
     Ok(!response.was_there)
 }
 
-/// The messages of an upload. `on_sent` gets the bytes so far.
+/// Returns the messages of an upload. `on_sent` gets the bytes so far.
 pub(crate) fn parts(
     begin: PluginUploadBegin,
     component: Bytes,

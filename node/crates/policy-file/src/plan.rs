@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::effects::{self, Change, InForce, Scope};
 use super::policies::{Policies, WantedPlugin};
-use crate::preflight::{FailurePolicy, Subject, TriedRevision};
+use crate::preflight::{FailurePolicy, PreflightRevision, Subject};
 
 #[derive(Default)]
 pub struct ClusterState {
@@ -35,7 +35,7 @@ pub struct ClusterState {
     /// Whether the alarm NOSPACE is raised.
     pub is_full: bool,
     pub decision: Option<QuotaDecision>,
-    /// `None` from a member of an older release.
+    /// What the member reports about its flags and backups. `None` from a member of an older release.
     pub facts: Option<PolicyFacts>,
 }
 
@@ -87,26 +87,25 @@ impl ClusterState {
         self.plugins.iter().find(|plugin| plugin.name == name)
     }
 
-    /// Why a member could not prepare a revision, if one could not.
+    /// Returns why a member could not prepare a revision, if one could not.
     fn failure<'a>(&self, revision: &'a PluginRevision) -> Option<&'a str> {
         let acks = revision.acks.iter().filter(|ack| self.member_ids.contains(&ack.member_id));
         acks.map(|ack| ack.failure.as_str()).find(|failure| !failure.is_empty())
     }
 
-    /// Whether a plugin is enforced as this kind.
+    /// Returns whether a plugin is enforced as this kind.
     fn enforces(&self, plugin: &Plugin, kind: PolicyKind) -> bool {
         let enforced = plugin.current.as_ref().filter(|current| current.mode() == PluginMode::Enforce);
         enforced.is_some_and(|current| self.kinds(&plugin.name, current).contains(&kind))
     }
 
-    /// A revision's kinds. Empty until the member has prepared it.
+    /// Returns a revision's kinds. Empty until the member has prepared it.
     pub fn kinds(&self, name: &str, revision: &PluginRevision) -> Vec<PolicyKind> {
-        let names =
-            output::status_of(&self.standings, name, revision.number).map_or(&[][..], |standing| &standing.kinds);
+        let names = output::status_of(&self.standings, name, revision.number).map_or(&[][..], |status| &status.kinds);
         PolicyKind::ALL.into_iter().filter(|kind| names.iter().any(|name| name == kind.as_str())).collect()
     }
 
-    /// The feature level. 0 if the member does not tell it.
+    /// Returns the feature level. 0 if the member does not report it.
     pub fn level(&self) -> Level {
         Level(self.facts.as_ref().map_or(0, |facts| facts.feature_level))
     }
@@ -149,17 +148,18 @@ impl<'a> Plan<'a> {
         Change { state: self.state, after, started, scope: self.scope }
     }
 
-    /// The revisions to try: the new ones, and those that begin to be enforced. `loaded` has those loaded by now.
+    /// Returns the revisions that need a preflight check: the new ones, and those that begin to be enforced. `loaded`
+    /// has those loaded by now.
     pub fn subjects(&self, loaded: &[(String, u64)]) -> Vec<Subject> {
         let subject = |plan: &PluginPlan<'_>| {
             let WantedPlugin { content, component, mode, place, .. } = plan.wanted;
             let failure_policy =
                 if *mode == PluginMode::Enforce { FailurePolicy::Enforcement } else { FailurePolicy::Load };
             let revision = match (loaded.iter().find(|(name, _)| name == plan.name()), plan.target) {
-                (Some((_, number)), _) => TriedRevision::Loaded(*number),
+                (Some((_, number)), _) => PreflightRevision::Loaded(*number),
                 (None, Some(target)) if *mode != PluginMode::Enforce || target.mode() == *mode => return None,
-                (None, Some(target)) => TriedRevision::Loaded(target.number),
-                (None, None) => TriedRevision::Unloaded(Box::new(content.clone()), component.clone()),
+                (None, Some(target)) => PreflightRevision::Loaded(target.number),
+                (None, None) => PreflightRevision::Unloaded(Box::new(content.clone()), component.clone()),
             };
             Some(Subject { place: Some(place.clone()), ..Subject::new(plan.name(), revision, failure_policy) })
         };
@@ -175,20 +175,20 @@ impl<'a> Plan<'a> {
         changed.chain(self.removed().iter().copied().map(|plugin| plugin.name.as_str()))
     }
 
-    /// The plugins whose wanted content no member has accepted so far.
+    /// Returns the plugins whose wanted content no member has accepted so far.
     pub fn new_revisions(&self) -> impl Iterator<Item = &'a WantedPlugin> {
         let is_accepted = |target: &PluginRevision| target.acks.iter().any(|ack| ack.failure.is_empty());
         self.plugins.iter().filter(move |plan| !plan.target.is_some_and(is_accepted)).map(|plan| plan.wanted)
     }
 
-    /// Whether the quota is set before the loads, which may need the room. A lower one is set last.
+    /// Returns whether the quota is set before the loads, which may need the space. A lower one is set last.
     pub(crate) fn raises_quota(&self) -> bool {
         let now = self.state.quota_bytes;
         self.quota.and_then(|size| size.bytes).is_some_and(|bytes| now != 0 && bytes >= now)
     }
 
-    /// The changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of two
-    /// enforced plugins of an exclusive kind, one always decides.
+    /// Returns the changes after the loads. Whatever is to be enforced comes first, so no policy lapses in between: of
+    /// two enforced plugins of an exclusive kind, one always decides.
     pub fn steps(&self) -> Vec<Step<'a>> {
         let mut steps: Vec<Step<'a>> = self.plugins.iter().flat_map(PluginPlan::steps).collect();
         for plugin in self.removed().iter().copied() {
@@ -227,12 +227,12 @@ impl<'a> PluginPlan<'a> {
         self.target.is_some() && self.steps().is_empty()
     }
 
-    /// Whether the members must prepare a revision first. Loading one that exists only waits for them.
+    /// Returns whether the members must prepare a revision first. Loading one that exists only waits for them.
     pub(crate) fn needs_load(&self) -> bool {
         self.target.is_none_or(|target| target.mode() != self.wanted.mode && self.wanted.mode != PluginMode::Off)
     }
 
-    /// The pending candidate with other content, which is replaced or dropped.
+    /// Returns the pending candidate with other content, which is replaced or dropped.
     pub(crate) fn stray_candidate(&self) -> Option<&'a PluginRevision> {
         self.found?.candidate.as_ref().filter(|candidate| !has_content(candidate, &self.wanted.content))
     }
@@ -286,7 +286,7 @@ pub fn check(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Res
     Ok(())
 }
 
-/// Refuses to take anything away on the word of a file that may have been cut off.
+/// Refuses to take anything away because of a file that may be truncated.
 pub fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unnamed) -> Result<()> {
     if let (Some(doubt), Some(first)) = (&policies.doubt, Plan::of(policies, state, unnamed).removed().first()) {
         bail!("--prune would remove {}, but the file may be truncated: {doubt}", first.name);
@@ -304,12 +304,12 @@ pub fn check_is_whole(policies: &Policies, state: &ClusterState, unnamed: Unname
     Ok(())
 }
 
-/// The revision that stands for a plugin: the enforced one, else the newest in shadow, else the newest.
+/// Returns the revision that stands for a plugin: the enforced one, else the newest in shadow, else the newest.
 pub fn leading_revision(plugin: &Plugin) -> Option<&PluginRevision> {
     revisions(plugin).max_by_key(|revision| (revision.mode() == PluginMode::Enforce, is_active(revision)))
 }
 
-/// The load that gives exactly this revision.
+/// Returns the load that gives exactly this revision.
 pub fn content_of(name: &str, revision: &PluginRevision) -> PluginLoad {
     let PluginRevision { sha256, config, kv_read, limits, signature, source, outside, .. } = revision.clone();
     PluginLoad { name: name.to_owned(), sha256, config, kv_read, limits, signature, source, outside }
@@ -319,7 +319,7 @@ pub fn config_value(config: &str) -> Value {
     serde_json::from_str(config).unwrap_or_else(|_| config.into())
 }
 
-/// The current revision, and then the candidate.
+/// Returns the current revision, and then the candidate.
 fn revisions(plugin: &Plugin) -> impl Iterator<Item = &PluginRevision> {
     plugin.current.iter().chain(&plugin.candidate)
 }
@@ -332,7 +332,7 @@ pub fn has_content(revision: &PluginRevision, content: &PluginLoad) -> bool {
     normalized(content_of(&content.name, revision)) == normalized(content.clone())
 }
 
-/// The content without the differences that have no effect.
+/// Returns the content without the differences that have no effect.
 pub(crate) fn normalized(mut content: PluginLoad) -> PluginLoad {
     let mut config = config_value(&content.config);
     config.sort_all_objects();
@@ -356,7 +356,7 @@ mod tests {
     /// A revision's configuration and mode.
     type Slot = Option<(&'static str, PluginMode)>;
 
-    /// A compaction plugin whose current revision is 1, and whose candidate is 2.
+    /// Returns a compaction plugin whose current revision is 1, and whose candidate is 2.
     fn found(state: &mut ClusterState, name: &str, current: Slot, candidate: Slot) {
         let revision = |number, slot: Slot| {
             slot.map(|(config, mode)| PluginRevision {

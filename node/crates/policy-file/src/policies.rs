@@ -32,9 +32,9 @@ const NO_CACHE: &str = "/dev/null/cache";
 #[derive(Default)]
 pub struct Policies {
     pub plugins: Vec<WantedPlugin>,
-    /// `None` leaves the quota as it is.
+    /// The wanted quota. `None` leaves the quota as it is.
     pub quota: Option<QuotaSize>,
-    /// Why the file may have been cut off, if there is a sign of that.
+    /// Why the file may be truncated, if there is a sign of that.
     pub doubt: Option<String>,
 }
 
@@ -44,7 +44,7 @@ pub struct WantedPlugin {
     pub place: String,
     pub content: PluginLoad,
     pub mode: PluginMode,
-    /// `None` if the cluster is known to have it.
+    /// The component's bytes. `None` if the cluster is known to have it.
     pub component: Option<Bytes>,
     pub kinds: Vec<PolicyKind>,
     /// Whether the file gives a configuration, even an empty one.
@@ -185,13 +185,13 @@ pub struct PreflightHost {
 }
 
 impl PreflightHost {
-    /// Grants of servers and directories are resolved only with a member's `external`.
+    /// Starts a host. Grants of servers and directories are resolved only with a member's `external`.
     pub fn start(external: Option<&ExternalConfig>) -> Result<Self> {
         // A container may have no writable directory for temporary files.
         Self::with_cache(ScratchDir::new().ok().map(CodeCacheDir::Temporary), external)
     }
 
-    /// A member's host that keeps its compiled code in `dir`.
+    /// Starts a member's host, which keeps its compiled code in `dir`.
     pub fn within(dir: &Path, external: &ExternalConfig) -> Result<Self> {
         Self::with_cache(Some(CodeCacheDir::Temporary(ScratchDir::within(dir)?)), Some(external))
     }
@@ -240,7 +240,10 @@ pub fn try_out_url(url: &str, target: &UrlTarget) -> Result<()> {
 
 /// Checks plugins on a [`PreflightHost`]. A member passes its `external`. A command passes none, and uses the user's
 /// cache of compiled code, since the script engine takes seconds to compile.
-pub fn try_out<'a>(plugins: impl Iterator<Item = &'a WantedPlugin>, external: Option<&ExternalConfig>) -> Result<()> {
+pub fn check_locally<'a>(
+    plugins: impl Iterator<Item = &'a WantedPlugin>,
+    external: Option<&ExternalConfig>,
+) -> Result<()> {
     let plugins: Vec<_> = plugins.filter(|wanted| wanted.component.is_some()).collect();
     if plugins.is_empty() {
         return Ok(());

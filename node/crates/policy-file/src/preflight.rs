@@ -1,4 +1,6 @@
-//! Has a member try a revision, and refuses to go on with one that it objects to.
+//! Asks a member for the preflight check of a revision, and stops the command if the member objects.
+//!
+//! A preflight check calls the revision without acting on its answers.
 
 use std::time::Duration;
 
@@ -16,9 +18,9 @@ use serde_json::{Value, json};
 
 use crate::loading;
 
-/// A trial lists the backup target, and makes calls of up to ten seconds.
+/// The timeout of a preflight check. It lists the backup target, and makes calls of up to ten seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a trial that can't stop its command, which may be urgent.
+/// The timeout of a preflight check that can't stop its command, which may be urgent.
 const URGENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a member may take to compile a component.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -30,22 +32,22 @@ pub struct PreflightFlags {
     pub force: bool,
 }
 
-/// A revision to try.
+/// A revision that gets a preflight check.
 pub struct Subject {
     pub(crate) name: String,
-    pub(crate) revision: TriedRevision,
+    pub(crate) revision: PreflightRevision,
     pub(crate) failure_policy: FailurePolicy,
     /// Where the operator has named it, for messages.
     pub(crate) place: Option<String>,
 }
 
-pub enum TriedRevision {
+pub enum PreflightRevision {
     Loaded(u64),
-    /// With its component, unless the cluster has that.
+    /// A revision that is not loaded, with its component, unless the cluster has that.
     Unloaded(Box<PluginLoad>, Option<Bytes>),
 }
 
-/// The step that a failed trial stops.
+/// The step that a failed preflight check stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum FailurePolicy {
     Enforcement,
@@ -54,22 +56,26 @@ pub enum FailurePolicy {
     Nothing,
 }
 
-/// The outcome of a trial that does not stop the command.
-pub(crate) struct Tried {
+/// The outcome of a preflight check that does not stop the command.
+pub(crate) struct PreflightOutcome {
     pub(crate) name: String,
     plans: Vec<PluginTrialPlan>,
     existing_keys: Option<PluginKeysTrial>,
     pub(crate) warnings: Vec<String>,
-    /// Whether it goes on against an objection. A quota plugin may then never decide.
+    /// Whether --force overrode an objection. A quota plugin may then never decide.
     pub(crate) is_forced: bool,
 }
 
 impl Subject {
-    pub fn new(name: &str, revision: TriedRevision, failure_policy: FailurePolicy) -> Self {
+    pub fn new(name: &str, revision: PreflightRevision, failure_policy: FailurePolicy) -> Self {
         Self { name: name.to_owned(), revision, failure_policy, place: None }
     }
 
-    pub(crate) async fn try_on(self, connection: &MemberConnection, flags: PreflightFlags) -> Result<Tried> {
+    pub(crate) async fn run_preflight(
+        self,
+        connection: &MemberConnection,
+        flags: PreflightFlags,
+    ) -> Result<PreflightOutcome> {
         let PluginTrialResponse { plans, warnings, objections, may_load, existing_keys } =
             self.ask(connection).await.unwrap_or_else(|error| PluginTrialResponse {
                 objections: vec![format!("the preflight check could not run: {error:#}")],
@@ -82,26 +88,26 @@ impl Subject {
         if is_objected && !flags.force {
             output::warn(&Vec::from_iter(warnings.iter().map(named)));
             let which = match revision {
-                TriedRevision::Loaded(number) => format!("revision {number}"),
-                TriedRevision::Unloaded(..) => "the new revision".to_owned(),
+                PreflightRevision::Loaded(number) => format!("revision {number}"),
+                PreflightRevision::Unloaded(..) => "the new revision".to_owned(),
             };
             let place = place.map(|place| format!("{place}: ")).unwrap_or_default();
             bail!("{place}{which} of {name} is refused: {}; to proceed anyway, add --force", objections.join("; "));
         }
         let later = if is_deferred { "; until that is fixed, enforcing the plugin needs --force" } else { "" };
         let warnings = objections.iter().map(|text| named(text) + later).chain(warnings.iter().map(named)).collect();
-        Ok(Tried { is_forced: is_objected, name, plans, existing_keys, warnings })
+        Ok(PreflightOutcome { is_forced: is_objected, name, plans, existing_keys, warnings })
     }
 
     async fn ask(&self, connection: &MemberConnection) -> Result<PluginTrialResponse> {
         let mut connection = connection.clone();
         connection.timeout += if self.failure_policy == FailurePolicy::Nothing { URGENT_TIMEOUT } else { TIMEOUT };
         let response = match &self.revision {
-            TriedRevision::Loaded(revision) => {
+            PreflightRevision::Loaded(revision) => {
                 let request = PluginTrialRequest { name: self.name.clone(), revision: *revision };
                 connection.call_if_known(async |client| client.trial(request).await).await?
             }
-            TriedRevision::Unloaded(content, component) => {
+            PreflightRevision::Unloaded(content, component) => {
                 connection.timeout += COMPILE_TIMEOUT;
                 let (sha256, content) =
                     (content.sha256.clone(), Some(loading::request(*content.clone(), Duration::ZERO)));
@@ -110,13 +116,13 @@ impl Subject {
                 connection.call_if_known(async |client| client.try_upload(parts).await).await?
             }
         };
-        let untried =
+        let skipped =
             || vec!["the preflight check was skipped, since the member that was asked runs an older build".to_owned()];
-        Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: untried(), ..PluginTrialResponse::default() }))
+        Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: skipped(), ..PluginTrialResponse::default() }))
     }
 }
 
-impl Tried {
+impl PreflightOutcome {
     /// Says what the revision would do first, and sets its week beside that of the policy in force.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();

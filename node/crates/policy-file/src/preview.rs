@@ -11,7 +11,7 @@ use kuorum_plugin_host::PolicyKind;
 use serde_json::Value;
 
 use crate::effects::{Change, InForce, Scope};
-use crate::preflight::{FailurePolicy, PreflightFlags, Subject, Tried, TriedRevision};
+use crate::preflight::{FailurePolicy, PreflightFlags, PreflightOutcome, PreflightRevision, Subject};
 
 /// The last words of a dry run.
 pub const DRY_RUN: &str = "dry run: nothing was changed";
@@ -33,12 +33,12 @@ pub struct LossFlag {
 
 #[derive(Default)]
 pub struct Preview {
-    preflights: Vec<Tried>,
+    preflights: Vec<PreflightOutcome>,
     pub warnings: Vec<String>,
 }
 
 impl Preview {
-    /// Tries the revisions that a command names, and those that its change lets decide.
+    /// Runs the preflight checks of the revisions that a command names, and those that its change lets decide.
     ///
     /// # Errors
     /// If the change must not be made.
@@ -58,7 +58,7 @@ impl Preview {
         }
         let mut preview = Self::default();
         for subject in subjects {
-            let mut tried = subject.try_on(connection, flags).await?;
+            let mut tried = subject.run_preflight(connection, flags).await?;
             // A load is previewed in any case, since the other plugin may be switched off before its activation.
             if change.scope != Scope::Load {
                 for (kind, _) in change.after.overruling(&tried.name) {
@@ -72,7 +72,7 @@ impl Preview {
         Ok(preview)
     }
 
-    /// Whether a plugin is enforced against an objection.
+    /// Returns whether a plugin is enforced against an objection.
     pub fn is_forced(&self, name: &str) -> bool {
         self.preflights.iter().any(|tried| tried.name == name && tried.is_forced)
     }
@@ -81,31 +81,31 @@ impl Preview {
         self.show_except(format, &[]);
     }
 
-    /// Leaves out the warnings that are shown already.
+    /// Prints the preview, without the warnings that are shown already.
     pub fn show_except(&self, format: OutputFormat, shown: &[String]) {
-        let lines = self.preflights.iter().flat_map(Tried::lines);
+        let lines = self.preflights.iter().flat_map(PreflightOutcome::lines);
         lines.filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
         output::warn(&Vec::from_iter(self.warnings.iter().filter(|warning| !shown.contains(warning)).cloned()));
     }
 
-    /// Adds its fields to a command's JSON.
+    /// Adds the preview's fields to a command's JSON.
     pub fn add_to(&self, mut value: Value, is_dry_run: bool) -> Value {
         value["warnings"] = self.warnings.clone().into();
-        value["first_plans"] = self.preflights.iter().flat_map(Tried::plans_json).collect();
-        value["existing_keys"] = self.preflights.iter().filter_map(Tried::keys_json).collect();
+        value["first_plans"] = self.preflights.iter().flat_map(PreflightOutcome::plans_json).collect();
+        value["existing_keys"] = self.preflights.iter().filter_map(PreflightOutcome::keys_json).collect();
         value["dry_run"] = is_dry_run.into();
         value
     }
 }
 
-/// The enforced plugins that have had no effect, and decide once another has gone.
+/// Returns the enforced plugins that have had no effect, and decide once another has gone.
 fn successors(Change { state, after, scope, .. }: &Change<'_>) -> Vec<Subject> {
     let before = InForce::of(state);
     let successor = |kind: PolicyKind| {
         let name = &after.decider(kind)?.name;
         let is_new = before.0.contains_key(name) && before.decider(kind).is_none_or(|old| old.name != *name);
         let current = state.get(name)?.current.as_ref().filter(|_| is_new && *scope != Scope::Load)?;
-        Some(Subject::new(name, TriedRevision::Loaded(current.number), FailurePolicy::Nothing))
+        Some(Subject::new(name, PreflightRevision::Loaded(current.number), FailurePolicy::Nothing))
     };
     PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission).filter_map(successor).collect()
 }

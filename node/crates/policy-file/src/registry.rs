@@ -62,7 +62,7 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
-    /// Parses a reference. Returns `None` if the text lacks the scheme, and so is a file name.
+    /// Parses a reference. Returns `None` if the text has no scheme, and so is a file name.
     pub fn parse(text: &str) -> Option<Result<Self, String>> {
         let address = text.strip_prefix(SCHEME)?;
         Some(Self::read(address).ok_or_else(|| "expected oci://REGISTRY/NAME:TAG".to_owned()))

@@ -131,8 +131,8 @@ pub async fn release_history(connection: &mut MemberConnection, state: &ClusterS
     Ok(())
 }
 
-/// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` tells by the
-/// plugin's name whether the command has to do with it.
+/// Waits for the first decision of the enforced quota plugin, which brings its prefix limits. `is_meant` gets the
+/// plugin's name, and returns whether the command concerns that plugin.
 pub async fn await_limits(
     connection: &mut MemberConnection,
     timeout: Duration,

@@ -8,7 +8,7 @@ use kuorum_client::output::{self, key_text};
 use kuorum_plugin_host::{Manifest, ManifestKey, MatchRule, OpKind, PluginScope};
 use serde_json::{Map, Value};
 
-/// A large configuration may repeat one mistake in every rule.
+/// The most warnings that are printed. A large configuration may repeat one mistake in every rule.
 const WARNINGS_MAX: usize = 16;
 const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
 /// The variables of CEL rules that only puts have.
@@ -17,10 +17,10 @@ const PUT_VARIABLES: [&str; 5] = ["value", "value_text", "value_bytes", "lease",
 /// Prints a line for each such rule of a component. `config` is JSON, or empty.
 pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
     let counts_deletes = PluginScope::of(component).is_ok_and(|scope| scope.counts_deletes());
-    let mut warnings = of_manifest(manifest, counts_deletes);
+    let mut warnings = manifest_warnings(manifest, counts_deletes);
     if manifest.admission.is_some() {
         // An empty configuration has no rules, and a malformed one was refused before.
-        of_config(manifest, "", &serde_json::from_str(config).unwrap_or_default(), &mut warnings);
+        add_config_warnings(manifest, "", &serde_json::from_str(config).unwrap_or_default(), &mut warnings);
     }
     for warning in warnings.iter().take(WARNINGS_MAX) {
         output::say(&format!("warning: {warning}"));
@@ -30,7 +30,7 @@ pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
     }
 }
 
-fn of_manifest(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
+fn manifest_warnings(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
     let rules = manifest.rules();
     let mut warnings = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
@@ -58,7 +58,7 @@ fn of_manifest(manifest: &Manifest, counts_deletes: bool) -> Vec<String> {
     warnings
 }
 
-/// Whether one rule matches every operation that another does.
+/// Returns whether one rule matches every operation that another does.
 fn includes(wide: &MatchRule, narrow: &MatchRule) -> bool {
     prefix_of(narrow).starts_with(prefix_of(wide)) && narrow.ops.iter().all(|kind| wide.selects(*kind))
 }
@@ -67,11 +67,11 @@ fn prefix_of(rule: &MatchRule) -> &[u8] {
     rule.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0)
 }
 
-fn of_config(manifest: &Manifest, path: &str, config: &Value, warnings: &mut Vec<String>) {
+fn add_config_warnings(manifest: &Manifest, path: &str, config: &Value, warnings: &mut Vec<String>) {
     match config {
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                of_config(manifest, &format!("{path}[{index}]"), item, warnings);
+                add_config_warnings(manifest, &format!("{path}[{index}]"), item, warnings);
             }
         }
         Value::Object(fields) => {
@@ -85,7 +85,7 @@ fn of_config(manifest: &Manifest, path: &str, config: &Value, warnings: &mut Vec
                 if is_about_deletes && let Some(problem) = missing(manifest, OpKind::PlainDelete, b"") {
                     warnings.push(format!("the configuration: {name} is never asked about {problem}"));
                 }
-                of_config(manifest, format!("{path}.{name}").trim_start_matches('.'), value, warnings);
+                add_config_warnings(manifest, format!("{path}.{name}").trim_start_matches('.'), value, warnings);
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
@@ -125,7 +125,7 @@ fn skipped_deletes(fields: &Map<String, Value>) -> Option<String> {
     })
 }
 
-/// Whether a configuration has a rule about users or roles.
+/// Returns whether a configuration has a rule about users or roles.
 pub(crate) fn names_users(config: &Value) -> bool {
     let is_about_users = |(name, value): (&String, &Value)| {
         let is_list = name.ends_with("users") || name.ends_with("roles");
@@ -143,7 +143,7 @@ pub(crate) fn names_users(config: &Value) -> bool {
         || config.as_object().is_some_and(|fields| fields.iter().any(is_about_users))
 }
 
-/// The names in a CEL expression, without fields, comments and the content of strings.
+/// Returns the names in a CEL expression, without fields, comments and the content of strings.
 fn variables(expression: &str) -> Vec<&str> {
     let is_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     let mut names = Vec::new();
@@ -164,7 +164,7 @@ fn variables(expression: &str) -> Vec<&str> {
     names
 }
 
-/// The length of the string literal that `text` begins with. `prefix` is the token before it.
+/// Returns the length of the string literal that `text` begins with. `prefix` is the token before it.
 fn string_length(text: &str, prefix: &str) -> Option<usize> {
     let quote = ["'''", "\"\"\"", "'", "\""].into_iter().find(|quote| text.starts_with(quote))?.as_bytes();
     let is_raw = ["r", "br"].iter().any(|raw| prefix.eq_ignore_ascii_case(raw));
@@ -182,7 +182,7 @@ fn missing(manifest: &Manifest, kind: OpKind, prefix: &[u8]) -> Option<String> {
     (!is_matched).then(|| format!("{operations}: the manifest needs \"{word}\" for these keys"))
 }
 
-/// Whether a key can begin with both prefixes.
+/// Returns whether a key can begin with both prefixes.
 fn overlap(one: &[u8], other: &[u8]) -> bool {
     one.starts_with(other) || other.starts_with(one)
 }
@@ -206,12 +206,12 @@ mod tests {
 
     #[test]
     fn rules_of_a_manifest_that_miss_deletes_or_add_nothing_are_named() {
-        let warnings = |rules: &str| of_manifest(&manifest(rules), false);
+        let warnings = |rules: &str| manifest_warnings(&manifest(rules), false);
         check(&warnings("{ops = ['put', 'delete'], prefix = ''}"), &["match[0] is never asked about `etcdctl del`"]);
         check(&warnings("{ops = ['put', 'delete'], prefix = '/a'}, {ops = ['plain-delete'], prefix = '/'}"), &[]);
         check(&warnings("{ops = ['put'], prefix = '/a'}, {ops = ['put'], prefix = '/'}"), &["match[0] has no effect"]);
         check(&warnings("{ops = ['lease-grant']}, {ops = ['lease-grant']}"), &["match[1] has no effect"]);
-        check(&of_manifest(&manifest("{ops = ['put'], prefix = ''}"), true), &["the plugin counts deleted keys"]);
+        check(&manifest_warnings(&manifest("{ops = ['put'], prefix = ''}"), true), &["the plugin counts deleted keys"]);
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
         });
         let warnings = |rules: &str| {
             let mut warnings = Vec::new();
-            of_config(&manifest(rules), "", &config, &mut warnings);
+            add_config_warnings(&manifest(rules), "", &config, &mut warnings);
             warnings
         };
         let expected = [

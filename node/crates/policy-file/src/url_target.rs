@@ -18,7 +18,7 @@ use super::{builtin, content};
 
 /// The name of the server in the manifests of the built-in targets.
 const STORE: &str = "store";
-/// The region of AWS's global endpoint. Other servers that speak S3 expect it unless they were told otherwise.
+/// The region of AWS's global endpoint. Other servers that speak S3 expect it unless they are configured otherwise.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// A plugin that is ready to be prepared.
@@ -42,8 +42,8 @@ struct BuiltinTarget<'a> {
 }
 
 impl UrlTarget {
-    /// `None` unless `source` is a URL of a plugin. Compiles nothing, and may ask only instance metadata. `external`
-    /// has the credentials file. The error names the URL.
+    /// Returns the target that `source` names. `None` unless `source` is a URL of a plugin. Compiles nothing, and may
+    /// ask only instance metadata. `external` has the credentials file. The error names the URL.
     pub fn of(source: &Path, external: &ExternalConfig, trusted_keys: &TrustedKeys) -> Result<Option<Self>> {
         let Place::Url(url) = Place::parse(source).map_err(Error::msg)? else { return Ok(None) };
         Self::of_url(&url, external, trusted_keys).with_context(|| url.to_string()).map(Some)
@@ -77,7 +77,7 @@ impl UrlTarget {
                 let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
                 // An endpoint may end with the account's name.
                 if container != account {
-                    values::check_endpoint_lacks(&endpoint, container)?;
+                    values::check_endpoint_path(&endpoint, container)?;
                 }
                 let server = format!("{}/{container}", endpoint.trim_end_matches('/'));
                 let config = &[("prefix", prefix)];
@@ -93,7 +93,8 @@ impl UrlTarget {
         }
     }
 
-    /// A built-in plugin needs no signature here: it is a part of the program that the operator has started.
+    /// Builds the target for a built-in plugin, which needs no signature here: it is a part of the program that the
+    /// operator has started.
     fn of_builtin(target: BuiltinTarget<'_>, mut parameters: Parameters, external: &ExternalConfig) -> Result<Self> {
         let BuiltinTarget { name, server, provider, config } = target;
         let external = external.with_directories(BTreeMap::new());
@@ -109,7 +110,8 @@ impl UrlTarget {
         Self::checked(builtin::find(name)?.component()?, fields, granted, external)
     }
 
-    /// A parameter with the name of a server or a directory in the manifest grants that.
+    /// Builds the target for a plugin in a file. A parameter with the name of a server or a directory in the manifest
+    /// grants that.
     fn of_file(
         path: &Path,
         mut parameters: Parameters,
@@ -168,7 +170,8 @@ impl Parameters {
         self.0.remove(name)
     }
 
-    /// A dot in a name leads into an object. A value is JSON if it can be read as that, and otherwise a string.
+    /// Converts the parameters to a configuration. A dot in a name leads into an object. A value is JSON if it can be
+    /// read as that, and otherwise a string.
     fn into_config(self) -> Result<Map<String, Value>> {
         let mut config = Map::new();
         for (path, text) in self.0 {
@@ -194,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    /// The server that a URL is granted, and its configuration. An entry stands in for the environment.
+    /// Returns the server that a URL is granted, and its configuration. An entry stands in for the environment.
     fn resolve(url: &str, server: &str) -> Result<(String, Value)> {
         let home = tempfile::tempdir()?;
         let file = home.path().join("credentials.toml");

@@ -63,12 +63,12 @@ impl JobContext {
         self.admitter.quota_bytes().map_or_else(|| "no quota".to_owned(), |bytes| format!("quota {}", size_text(bytes)))
     }
 
-    /// The context of a call on this member.
+    /// Returns the context of a call on this member.
     fn own_ctx(&self) -> Ctx {
         call_context(&self.store.get(), &self.consensus.status(), self.member, &self.registry, rand::random())
     }
 
-    /// The context that a call on the leader would have.
+    /// Returns the context that a call on the leader would have.
     fn leaders_ctx(&self) -> Ctx {
         let leader = self.consensus.status().leader.unwrap_or(self.member);
         Ctx { member: leader.0, leader: true, ..self.own_ctx() }

@@ -49,7 +49,7 @@ use tail::Broadcaster;
 
 use self::unloaded::UnloadedRevisions;
 
-/// The input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be
+/// Returns the input that all kinds of plugins get: the time, the revision and the calling member. `seed` must be
 /// unpredictable. The host sets the deadline.
 pub fn call_context(store: &Store, raft: &RaftStatus, member: MemberId, registry: &PluginRegistry, seed: u64) -> Ctx {
     Ctx {
@@ -125,12 +125,12 @@ impl ActivePlugin {
         &self.stored.identity
     }
 
-    /// A digest of the component and the configuration, which make up a schedule.
+    /// Returns a digest of the component and the configuration, which make up a schedule.
     pub fn rule_digest(&self) -> u64 {
         digest_with(&self.stored.sha256, &self.stored.config)
     }
 
-    /// A digest of the grants and the configuration, which say where a target is.
+    /// Returns a digest of the grants and the configuration, which say where a target is.
     pub fn settings_digest(&self) -> u64 {
         settings_digest(&self.stored.outside.clone().unwrap_or_default(), &self.stored.config)
     }
@@ -147,24 +147,24 @@ impl ActivePlugin {
         self.state.outcome.as_ref()?.as_ref().ok()
     }
 
-    /// Whether its kinds are known.
+    /// Returns whether the plugin's kinds are known.
     pub(crate) fn is_known(&self) -> bool {
         self.state.scope.is_some() || self.state.outcome.is_some()
     }
 
-    /// The notices of its last answer.
+    /// Returns the notices of the plugin's last answer.
     pub(crate) fn notices(&self, kind: PolicyKind) -> Vec<PluginNotice> {
         self.prepared().map(|prepared| prepared.history().notices_of(kind)).unwrap_or_default()
     }
 
-    /// Records that this member does not call it for now.
+    /// Records that this member does not call the plugin for now.
     pub(crate) fn suspend(&self, kind: PolicyKind) {
         if let Some(prepared) = self.prepared() {
             prepared.history().suspend(kind);
         }
     }
 
-    /// Whether the plugin must check a request with this operation.
+    /// Returns whether the plugin must check a request with this operation.
     #[inline]
     pub(crate) fn matches(&self, op: &Op<'_>) -> bool {
         match (&self.state.outcome, &self.state.scope) {
@@ -174,12 +174,12 @@ impl ActivePlugin {
         }
     }
 
-    /// Whether requests pass when the plugin can't check them. They do not while its manifest is unknown.
+    /// Returns whether requests pass when the plugin can't check them. They do not while its manifest is unknown.
     pub(crate) fn fails_open(&self) -> bool {
         self.state.scope.as_ref().is_some_and(|scope| scope.fails_open())
     }
 
-    /// The time since a request first found the plugin not ready, even if that client has given up since.
+    /// Returns the time since a request first found the plugin not ready, even if that client has given up since.
     fn unready_for(&self) -> Duration {
         self.state.unready_since.get_or_init(Stopwatch::start).elapsed()
     }
@@ -219,7 +219,7 @@ impl PluginTable {
         &self.0[kind as usize]
     }
 
-    /// The enforced plugin that alone decides for its kind: the first by name.
+    /// Returns the enforced plugin that alone decides for its kind: the first by name.
     pub fn decider(&self, kind: PolicyKind) -> Option<&Arc<ActivePlugin>> {
         self.of(kind).first().filter(|plugin| plugin.is_enforced())
     }
@@ -228,7 +228,7 @@ impl PluginTable {
         self.of(kind).iter().filter(move |plugin| plugin.enforcement == mode)
     }
 
-    /// Every plugin, once for each kind that it implements.
+    /// Returns every plugin, once for each kind that it implements.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ActivePlugin>> {
         self.0.iter().flatten()
     }
@@ -243,7 +243,7 @@ struct LoadedState {
     /// How far each revision is prepared, by identity. A lock, since both apply and the prepare thread rebuild the
     /// table.
     state: Mutex<BTreeMap<Bytes, RevisionState>>,
-    /// Replaced as a whole. The lock is held only to copy the pointer.
+    /// The table, which is replaced as a whole. The lock is held only to copy the pointer.
     table: RwLock<Arc<PluginTable>>,
     /// Whether the table has an admission plugin. Every request reads this, without a lock.
     has_admission: AtomicBool,
@@ -252,7 +252,8 @@ struct LoadedState {
     recorders: Recorders,
     overrides: Overrides,
     unloaded: UnloadedRevisions,
-    /// The newest of any member. A lock, since each assessment of the cluster writes and every checked request reads.
+    /// The newest verified backup of any member. A lock, since each assessment of the cluster writes and every checked
+    /// request reads.
     last_verified_backup: RwLock<Option<LastBackup>>,
     in_use: InUseBytes,
 }
@@ -271,13 +272,13 @@ impl LoadedPlugins {
         registry.observe(move |active| loaded.rebuild_table(active));
     }
 
-    /// Whether an admission plugin is active.
+    /// Returns whether an admission plugin is active.
     #[inline]
     pub fn has_admission(&self) -> bool {
         self.0.has_admission.load(Ordering::Acquire)
     }
 
-    /// The table, or `None` if no admission plugin is active.
+    /// Returns the table, or `None` if no admission plugin is active.
     #[inline]
     pub fn admission(&self) -> Option<Arc<PluginTable>> {
         self.has_admission().then(|| self.table())
@@ -287,7 +288,7 @@ impl LoadedPlugins {
         Arc::clone(&self.0.table.read())
     }
 
-    /// The live feed of the plugins' decisions.
+    /// Returns the live feed of the plugins' decisions.
     pub fn broadcaster(&self) -> &Broadcaster {
         &self.0.broadcaster
     }
@@ -304,12 +305,12 @@ impl LoadedPlugins {
         &self.0.recorders
     }
 
-    /// `None` until the revision's manifest is read.
+    /// Returns the requests that a revision matches. `None` until its manifest is read.
     pub fn scope(&self, identity: &[u8]) -> Option<Arc<PluginScope>> {
         self.0.state.lock().get(identity)?.scope.clone()
     }
 
-    /// `None` unless the revision is ready on this member.
+    /// Returns the prepared revision. `None` unless it is ready on this member.
     pub fn prepared(&self, identity: &[u8]) -> Option<PreparedPlugin> {
         self.0.state.lock().get(identity)?.outcome.clone()?.ok()
     }
@@ -322,8 +323,8 @@ impl LoadedPlugins {
         *self.0.last_verified_backup.write() = backup;
     }
 
-    /// The store's bytes in use, for an admission call at `now_ms`. Measuring them takes locks that apply needs, and
-    /// visits each value file. So the calls of one millisecond share a measurement.
+    /// Returns the store's bytes in use, for an admission call at `now_ms`. Measuring them takes locks that apply
+    /// needs, and visits each value file. So the calls of one millisecond share a measurement.
     pub fn in_use_bytes(&self, now_ms: u64, measure: impl FnOnce() -> u64) -> u64 {
         let InUseBytes { bytes, measured_ms } = &self.0.in_use;
         if measured_ms.load(Ordering::Acquire) != now_ms {

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The plugin runs in the real host. Its plans pass through the functions that a member's jobs call. The store, the
-//! members and the backup target are models: see [`store`]. Time jumps to the next moment at which anything is due.
+//! members and the backup target are models: see [`store`]. Time jumps to the next time at which anything is due.
 //!
 //! Nothing here reads a clock or draws a random number. The work is bounded, and a run that reaches the bound ends
 //! early.
@@ -45,7 +45,7 @@ pub const KINDS: [PolicyKind; 3] = [PolicyKind::Compaction, PolicyKind::Quota, P
 
 /// The work of one run, in fuel. A plugin that only loops needs about 40 seconds for it.
 const WORK_MAX: u64 = 40_000_000_000;
-/// The same for a script or a plugin with WASI, whose runtime needs more for the same decision.
+/// The work of one run for a script or a plugin with WASI, whose runtime needs more for the same decision.
 const RUNTIME_WORK_MAX: u64 = 10 * WORK_MAX;
 /// The cost of one step of the clock, in fuel that takes as long.
 const STEP_FUEL: u64 = 300;
@@ -84,7 +84,7 @@ struct Cluster<'a> {
     /// The work done so far, in fuel.
     work: u64,
     report: Report,
-    /// The standing notices, by kind.
+    /// The active notices, by kind.
     notices: [Vec<PluginNotice>; PolicyKind::ALL.len()],
 }
 
@@ -210,7 +210,7 @@ impl<'a> Cluster<'a> {
         self.growth_bytes_per_s = self.growth.sample(to_ms, self.store.in_use_bytes().cast_signed());
     }
 
-    /// The members' wall clock, which a phase may set wrong.
+    /// Returns the members' wall clock, which a phase may set wrong.
     fn clock_ms(&self) -> u64 {
         (self.load.start_ms + self.now_ms).saturating_add_signed(self.conditions.clock_offset_ms)
     }
@@ -234,13 +234,13 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// The ids of the members, each with whether it answers.
+    /// Returns the ids of the members, each with whether it answers.
     fn members(&self) -> impl Iterator<Item = (u64, bool)> + use<> {
         let (count, is_one_down) = (self.load.members, self.conditions.is_member_down);
         (1..=count).map(move |member| (member, !(is_one_down && member == count)))
     }
 
-    /// The members that a schedule sees. They never change.
+    /// Returns the members that a schedule sees. They never change.
     fn membership(&self) -> Vec<ClusterMember> {
         let member = |id| ClusterMember { id, name: format!("m{id}"), learner: false, build: "simulated".to_owned() };
         (1..=self.load.members).map(member).collect()
@@ -315,7 +315,7 @@ impl<'a> Cluster<'a> {
         self.report.record(self.load.start_ms + self.now_ms, kind, cause, event);
     }
 
-    /// The first poll of a job that is at least `pause_ms` from now.
+    /// Returns the first poll of a job that is at least `pause_ms` from now.
     fn poll_after(&self, pause_ms: u64, interval: Duration) -> u64 {
         self.now_ms + pause_ms.max(1).next_multiple_of(interval.as_secs() * 1_000)
     }

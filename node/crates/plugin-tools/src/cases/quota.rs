@@ -120,7 +120,7 @@ impl QuotaCase {
         })
     }
 
-    /// Cases for a cluster of three members: nearly empty, filling up within the hour, and nearly full.
+    /// Returns cases for a cluster of three members: nearly empty, filling up within the hour, and nearly full.
     pub(super) fn suggested(manifest: &Manifest) -> [Self; 3] {
         let case = |name: &str, percent: u64, growth_bytes_per_s: i64| {
             let db_bytes = QUOTA_BYTES / 100 * percent;

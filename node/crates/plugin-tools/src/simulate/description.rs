@@ -21,7 +21,8 @@ pub(super) const HEADING: &str = "Load";
 
 /// The default load. The help of the flags and the manual state it too.
 const WRITES_PER_S: f64 = 20.0;
-/// For a schedule. The changes of a day fit into the spool, so its chains have increments as on most clusters.
+/// The default load for a backup schedule. The changes of a day fit into the spool, so its chains have increments as on
+/// most clusters.
 const SCHEDULE_WRITES_PER_S: f64 = 5.0;
 const VALUE_BYTES: u64 = 1_024;
 const KEYS: u64 = 10_000;
@@ -253,7 +254,7 @@ impl PhaseDescription {
     }
 }
 
-/// The quota and the native backup schedule of a member without flags.
+/// Returns the quota and the native backup schedule of a member without flags.
 fn member_defaults() -> Result<(u64, BuiltinBackupSchedule)> {
     let Command::Serve(config, _) = kuorum_config::parse(std::iter::empty(), std::iter::empty())? else {
         bail!("internal error: the default flags of a member can't be read");

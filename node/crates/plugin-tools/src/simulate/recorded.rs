@@ -27,7 +27,7 @@ pub(super) struct RecordedLoad {
     /// The mean rate, and the factor on it in each part of the period.
     pub(super) writes_per_s: f64,
     pub(super) factors: Vec<f64>,
-    /// `None` where the recording does not tell.
+    /// The size of a value. `None` if the recording does not show it.
     pub(super) value_bytes: Option<u64>,
     pub(super) keys: Option<u64>,
     pub(super) quota_bytes: Option<u64>,
@@ -95,14 +95,14 @@ fn for_each(path: &Path, mut visit: impl FnMut(&What, u64, i64)) -> Result<()> {
     let mut reader = RecordingReader::open(path)?;
     while let Some(records) = reader.next()? {
         for what in records.records.iter().filter_map(|record| record.what.as_ref()) {
-            let moment = match what {
+            let time_and_revision = match what {
                 What::Request(request) => request.ctx.map(|ctx| (ctx.now_ms, ctx.revision)),
                 What::Question(question) => serde_json::from_str::<Value>(&question.question)
                     .ok()
                     .and_then(|input| input["ctx"]["now_ms"].as_u64().zip(input["ctx"]["revision"].as_i64())),
                 What::Key(_) => None,
             };
-            if let Some((at_ms, revision)) = moment {
+            if let Some((at_ms, revision)) = time_and_revision {
                 visit(what, at_ms, revision);
             }
         }

@@ -105,7 +105,8 @@ impl Canvas<'_> {
         self.time_axis(ROW_HEIGHT);
     }
 
-    /// Draws each backup from when it is taken until it is deleted, at the height of the moments that it restores.
+    /// Draws each backup from when it is taken until it is deleted, at the height of the points in time that it
+    /// restores.
     fn restore_points(&mut self) {
         let Report { start_ms, end_ms, .. } = *self.report;
         self.heading(
@@ -283,12 +284,12 @@ struct Area {
     height: u64,
 }
 
-/// The share `part / whole` of a length.
+/// Returns the share `part / whole` of a length.
 fn scaled(part: u64, whole: u64, length: u64) -> u64 {
     u64::try_from(u128::from(part.min(whole)) * u128::from(length) / u128::from(whole.max(1))).expect("it is a share")
 }
 
-/// The shortest round time that is at least this long.
+/// Returns the shortest round time that is at least this long.
 fn time_tick(least_ms: u64) -> u64 {
     let mut ticks_ms = TICKS_S.map(|seconds| seconds * 1_000).into_iter().chain(TICKS_DAYS.map(|days| days * DAY_MS));
     ticks_ms.find(|tick_ms| *tick_ms >= least_ms).unwrap_or(least_ms)

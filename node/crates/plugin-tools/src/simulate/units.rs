@@ -9,7 +9,7 @@ use serde::Deserialize;
 pub(super) const DAY_MS: u64 = 86_400_000;
 const YEAR_MS: u64 = 365 * DAY_MS;
 const YEARS_MAX: u64 = 10;
-/// Far more than any cluster writes.
+/// The highest rate that is accepted. It is far more than any cluster writes.
 const RATE_MAX: f64 = 1e6;
 
 /// A time in milliseconds.
@@ -102,7 +102,7 @@ impl FromStr for UnixTime {
     }
 }
 
-/// A time in its two largest units, such as `3d 4h`.
+/// Returns a time in its two largest units, such as `3d 4h`.
 pub(super) fn span_text(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] = [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let Some(largest) = UNITS.iter().position(|(unit_ms, _)| ms >= *unit_ms) else { return "0s".to_owned() };
@@ -112,7 +112,7 @@ pub(super) fn span_text(ms: u64) -> String {
     format!("{}{unit}{}", ms / unit_ms, rest.map(|(count, rest)| format!(" {count}{rest}")).unwrap_or_default())
 }
 
-/// A Unix time in UTC, such as `2026-01-01 12:00:00`.
+/// Returns a Unix time in UTC, such as `2026-01-01 12:00:00`.
 pub(super) fn time_text(unix_ms: u64) -> String {
     date::text(unix_ms).replace('T', " ").replace('Z', "")
 }

@@ -1,4 +1,4 @@
-//! Tells the user of `tail` which member calls a periodic plugin, since the others have nothing to show.
+//! Reports to the user of `tail` which member calls a periodic plugin, since the others have nothing to show.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) async fn explain(service: AuthChannel, name: &str, format: OutputForm
         // The stream of lines reports any error.
         if let Ok(inspected) = inspected.map(tonic::Response::into_inner) {
             let has = |kind: PolicyKind| {
-                inspected.standings.iter().any(|standing| standing.kinds.iter().any(|name| name == kind.as_str()))
+                inspected.standings.iter().any(|status| status.kinds.iter().any(|name| name == kind.as_str()))
             };
             if let Some(kind) = [PolicyKind::Compaction, PolicyKind::Quota].into_iter().find(|kind| has(*kind))
                 && let Ok(status) = maintenance.status(StatusRequest {}).await

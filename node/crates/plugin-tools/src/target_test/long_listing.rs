@@ -1,6 +1,6 @@
 //! Tests that a backup target lists more than the first page of its storage.
 //!
-//! Ids sort by time. So a listing that is cut short hides the newest backups, and a restore gives an old state.
+//! Ids sort by time. So a truncated listing hides the newest backups, and a restore gives an old state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::TargetTestFlags;
 
-/// One more than the usual sizes of a page.
+/// The numbers of backups to store. Each is one more than a usual page size.
 const FEW: usize = 101;
 const MANY: usize = 1_001;
 /// A storage that needs longer for the few would need more than a minute to store and remove the many.
@@ -25,7 +25,7 @@ const CONTENT: &[u8] = b"test";
 pub(crate) fn check(prepared: &PreparedPlugin, flags: &TargetTestFlags) -> Result<()> {
     let mut stored = Vec::new();
     let checked = fill(prepared, flags, &mut stored);
-    // A listing that is cut short shows the first ids, and a removal may depend on it.
+    // A truncated listing shows the first ids, and a removal may depend on it.
     stored.sort();
     let removed = stored.iter().try_for_each(|id| prepared.remove_backup(id));
     checked?;

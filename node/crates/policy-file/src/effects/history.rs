@@ -14,7 +14,7 @@ use crate::plan::{self, ClusterState};
 const CONFIG_CHARS_MAX: usize = 1_000;
 
 impl Change<'_> {
-    /// The plugin that `--accept-loss` releases history for. `None` if that flag is missing, or has no effect.
+    /// Returns the plugin that `--accept-loss` releases history for. `None` if that flag is missing, or has no effect.
     pub fn released(&self) -> Option<String> {
         let Some(successor) = self.after.decider(PolicyKind::Compaction) else {
             return self.last_keeper().filter(|keeper| self.accepts_loss_of(keeper));
@@ -25,7 +25,7 @@ impl Change<'_> {
         (ends_new_hold || ends_old_hold).then(|| successor.name.clone())
     }
 
-    /// Whether the new compaction policy may at once remove history that the old one would keep.
+    /// Returns whether the new compaction policy may at once remove history that the old one would keep.
     pub fn risks_history(&self) -> bool {
         self.replaced().is_some() && (self.released().is_some() || self.why_unheld().is_some())
     }
@@ -40,7 +40,7 @@ impl Change<'_> {
         is_started || is_ended
     }
 
-    /// The plugin or flag whose compaction policy another revision replaces.
+    /// Returns the plugin or flag whose compaction policy another revision replaces.
     fn replaced(&self) -> Option<String> {
         let successor = self.after.decider(PolicyKind::Compaction)?;
         let Some(name) = keeper(self.state) else {
@@ -51,7 +51,7 @@ impl Change<'_> {
         (!stays).then_some(name)
     }
 
-    /// Why the cluster would not hold the history of a replaced policy.
+    /// Returns why the cluster would not hold the history of a replaced policy.
     fn why_unheld(&self) -> Option<String> {
         if let Err(too_low) = self.state.level().require(Feature::ReplacedPolicies) {
             return Some(too_low.to_string());
@@ -60,8 +60,8 @@ impl Change<'_> {
             .then(|| format!("{FALLBACK_QUOTA_PERCENT}% of the quota is in use"))
     }
 
-    /// The warning about the history, if a compaction plugin decides after the change.
-    pub(super) fn of_replaced_history(&self) -> Option<String> {
+    /// Returns the warning about the history, if a compaction plugin decides after the change.
+    pub(super) fn replaced_history_warning(&self) -> Option<String> {
         let name = &self.after.decider(PolicyKind::Compaction)?.name;
         let unheld = format!("{name} may compact at once, and no rollback brings that history back");
         if self.released().is_some() {
@@ -79,8 +79,9 @@ impl Change<'_> {
         ))
     }
 
-    /// The warning for a second change within a hold. It drops the revision that a rollback would have brought back.
-    pub(super) fn of_dropped_revision(&self) -> Option<String> {
+    /// Returns the warning for a second change within a hold. It drops the revision that a rollback would have brought
+    /// back.
+    pub(super) fn dropped_revision_warning(&self) -> Option<String> {
         let successor = self.after.decider(PolicyKind::Compaction)?;
         let name = self.replaced().filter(|name| *name == successor.name)?;
         let previous = self.state.get(&name)?.previous.as_ref()?;
@@ -97,7 +98,7 @@ impl Change<'_> {
         ))
     }
 
-    /// The plugin whose history no plugin keeps after the change.
+    /// Returns the plugin whose history no plugin keeps after the change.
     fn last_keeper(&self) -> Option<String> {
         if self.after.decider(PolicyKind::Compaction).is_some() {
             return None;
@@ -112,8 +113,8 @@ impl Change<'_> {
         ended.or(held_for.map(str::to_owned))
     }
 
-    /// The warning about the history, if no compaction plugin decides after the change.
-    pub(super) fn of_history(&self) -> Option<String> {
+    /// Returns the warning about the history, if no compaction plugin decides after the change.
+    pub(super) fn history_warning(&self) -> Option<String> {
         let name = &self.last_keeper()?;
         let flag = match self.auto_compaction() {
             Some(kept) => format!("--auto-compaction-retention, which keeps only {kept}"),
@@ -147,7 +148,8 @@ impl Change<'_> {
         }
     }
 
-    /// The reason to refuse the change: it costs history that the cluster can't hold, and nobody has accepted that.
+    /// Returns the reason to refuse the change: it costs history that the cluster can't hold, and nobody has accepted
+    /// that.
     pub(crate) fn unaccepted_loss(&self) -> Option<String> {
         let (name, kept) = (&self.last_keeper()?, self.auto_compaction()?);
         let too_low = self.state.level().require(Feature::HeldHistory).err()?;
@@ -162,7 +164,7 @@ impl Change<'_> {
     }
 }
 
-/// The warning for a quota under which the history of a compaction plugin is no longer safe.
+/// Returns the warning for a quota under which the history of a compaction plugin is no longer safe.
 pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Option<String> {
     let name = keeper(state)?;
     if !is_near_quota(state.db_bytes, quota_bytes) {
@@ -177,7 +179,7 @@ pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Opti
     Some(format!("the database uses at least {FALLBACK_QUOTA_PERCENT}% of this quota, so {effect}"))
 }
 
-/// The compaction plugin in force, or else the one whose history is held.
+/// Returns the compaction plugin in force, or else the one whose history is held.
 pub fn keeper(state: &ClusterState) -> Option<String> {
     let held_for = state.facts.as_ref().map(|facts| facts.history_held_for.clone()).filter(|name| !name.is_empty());
     InForce::of(state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone()).or(held_for)

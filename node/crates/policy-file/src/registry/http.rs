@@ -29,13 +29,13 @@ pub(super) struct RegistryResponse {
     pub(super) body: Bytes,
 }
 
-/// Whether a host, which may have a port, is localhost or a loopback address.
+/// Returns whether a host, which may have a port, is localhost or a loopback address.
 pub(super) fn is_loopback(host: &str) -> bool {
     let name = host.parse::<hyper::http::uri::Authority>().map(|host| bare(host.host()).to_owned());
     name.is_ok_and(|name| name == "localhost" || name.parse().is_ok_and(|address: IpAddr| address.is_loopback()))
 }
 
-/// The address without the brackets that IPv6 has in URLs.
+/// Returns the address without the brackets that IPv6 has in URLs.
 fn bare(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }

@@ -104,7 +104,7 @@ fn percent_encode(value: &str) -> String {
     value.bytes().map(escape).collect()
 }
 
-/// The credentials for a registry, as `NAME:PASSWORD`. `None` if there are none.
+/// Returns the credentials for a registry, as `NAME:PASSWORD`. `None` if there are none.
 fn find(registry: &str) -> Result<Option<Vec<u8>>> {
     let directory = path_variable("DOCKER_CONFIG").or_else(|| Some(path_variable("HOME")?.join(".docker")));
     let Some(file) = directory.map(|directory| directory.join("config.json")) else { return Ok(None) };

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 const AZURE_PREFIX_BYTES_MAX: usize = 512;
 
-/// The parameters of a URL. A value that the plugin takes as it is stays the same, since the configuration identifies
-/// the target.
+/// Returns the parameters of a URL. A value that the plugin takes as it is stays the same, since the configuration
+/// identifies the target.
 pub(super) fn checked(url: &BackupUrl) -> Result<BTreeMap<String, String>> {
     match &url.service {
         Service::S3 { bucket, .. } => check_bucket(bucket)?,
@@ -39,18 +39,18 @@ pub(super) fn check_s3_endpoint(endpoint: &str, bucket: &str) -> Result<()> {
     if host.contains(".amazonaws.") && host.starts_with(&format!("{bucket}.s3")) {
         bail!("the endpoint's host names the bucket again: remove \"{bucket}.\" from the endpoint");
     }
-    check_endpoint_lacks(endpoint, bucket)
+    check_endpoint_path(endpoint, bucket)
 }
 
 /// Refuses an endpoint whose path ends with the name of the bucket or container.
-pub(super) fn check_endpoint_lacks(endpoint: &str, name: &str) -> Result<()> {
+pub(super) fn check_endpoint_path(endpoint: &str, name: &str) -> Result<()> {
     let (_, path) = split_endpoint(endpoint);
     let last = path.trim_end_matches('/').rsplit('/').next();
     ensure!(last != Some(name), "requests would go to /{name}/{name}: remove /{name} from the endpoint");
     Ok(())
 }
 
-/// The host and the path.
+/// Returns the host and the path.
 fn split_endpoint(endpoint: &str) -> (&str, &str) {
     let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
     rest.split_once('/').unwrap_or((rest, ""))

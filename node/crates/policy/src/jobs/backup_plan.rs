@@ -78,7 +78,7 @@ struct RecordedInput<'a> {
 /// A plugin's last answer.
 #[derive(Default)]
 pub struct CachedPlan {
-    /// `None` if the call failed.
+    /// The plan. `None` if the call failed.
     pub(crate) plan: Option<BackupPlan>,
     /// When to call the plugin again.
     pub(crate) until_ms: u64,
@@ -124,7 +124,7 @@ impl CachedPlan {
         self.until_ms = state.now_ms + pause_ms.max(cpu_ms + plan::throttle_ms(cpu_ms));
     }
 
-    /// The last plan, with a pending backup in place of a lesser one.
+    /// Returns the last plan, with a pending backup in place of a lesser one.
     pub(crate) fn with_pending(&mut self, pending: BackupAction, clock_ms: u64) -> Option<BackupPlan> {
         let is_full = pending == BackupAction::Full;
         self.pending_since_ms = is_full.then(|| self.pending_since_ms.unwrap_or(clock_ms));
@@ -197,7 +197,7 @@ impl ScheduleClocks {
 }
 
 impl PlanInput<'_> {
-    /// The plan to execute while a plugin is enforced. `planned` is `None` if the plugin has no plan.
+    /// Returns the plan to execute while a plugin is enforced. `planned` is `None` if the plugin has no plan.
     pub(crate) fn enforced_plan(self, planned: Option<&BackupPlan>, schedule: &BuiltinBackupSchedule) -> BackupPlan {
         match planned {
             Some(plan) => plan.clone().clamp(self.ages, self.retention, self.clock_ms),
@@ -206,7 +206,7 @@ impl PlanInput<'_> {
         }
     }
 
-    /// The backup that came with a state, unless it has been taken.
+    /// Returns the backup that came with a state, unless it has been taken.
     pub(crate) fn pending_action(self, stored: &StoredPluginState) -> BackupAction {
         let is_missing = |newest: Option<&ExistingBackup>, index| newest.is_none_or(|newest| newest.index <= index);
         if stored.full_after_index > 0 && is_missing(newest_full(self.backups), stored.full_after_index) {
@@ -227,7 +227,7 @@ impl PlanInput<'_> {
         schedule.plan(ages, self.retention, self.has_changes, self.backups)
     }
 
-    /// The parts of a plugin's plan that are not executed now.
+    /// Returns the parts of a plugin's plan that are not executed now.
     pub(crate) fn held_back(self, plan: &BackupPlan, cpu_ms: u64) -> Vec<HeldBack> {
         let mut held_back = plan.held_back(self.ages, self.retention, self.backups, self.clock_ms);
         held_back.extend(plan::pause_ms(plan.next_call_in_ms, cpu_ms).1);
@@ -244,7 +244,7 @@ impl PlanInput<'_> {
         BackupPlan { action, delete: plan.delete, next_call_in_ms: plan.next_call_in_ms, reason: plan.reason }
     }
 
-    /// The main inputs, for the plugin's history.
+    /// Returns the main inputs, for the plugin's history.
     fn text(self, revision: Revision) -> String {
         let newest = tip(self.backups).map(|newest| format!(", the newest {}", newest.id)).unwrap_or_default();
         let verified = self.backups.iter().filter(|backup| backup.is_verified).count();
@@ -286,13 +286,13 @@ impl BackupPlanner {
         state.enforced_plan(planned.as_ref(), &self.schedule)
     }
 
-    /// The wall-clock time since which the enforced plugin asks for a full backup.
+    /// Returns the wall-clock time since which the enforced plugin asks for a full backup.
     pub fn full_due_since_ms(&self) -> Option<u64> {
         let cached = self.plans.get(&self.plugins.table().decider(PolicyKind::BackupSchedule)?.schedule_key())?;
         cached.pending_since_ms.or(cached.full_since_ms)
     }
 
-    /// The name of the enforced plugin, if its last call failed.
+    /// Returns the name of the enforced plugin, if its last call failed.
     pub fn failing_plugin(&self) -> Option<String> {
         let table = self.plugins.table();
         let decider = table.decider(PolicyKind::BackupSchedule)?;
@@ -332,7 +332,7 @@ impl BackupPlanner {
         }
         let is_first = !self.plans.contains_key(&key);
         let (outcome, cpu_ms) = with_cpu_ms(|| self.call(active, state));
-        let told = outcome.clone().map(|(plan, spent)| (plan_text(active, &plan, state, cpu_ms), spent));
+        let reported = outcome.clone().map(|(plan, spent)| (plan_text(active, &plan, state, cpu_ms), spent));
         let plugin = active.name.as_str();
         let cached = self.plans.entry(key).or_default();
         let before = cached.plan.take();
@@ -345,7 +345,7 @@ impl BackupPlanner {
         self.plugins.broadcaster().send_plan(
             PolicyKind::BackupSchedule,
             active,
-            PlanLine { inputs, outcome: told, pause_ms },
+            PlanLine { inputs, outcome: reported, pause_ms },
         );
         if let Some(plan) = cached.plan.as_ref().filter(|plan| before.is_none_or(|before| before.action != plan.action))
         {
@@ -432,7 +432,7 @@ pub(crate) fn add_pending(record: &mut StoredPluginState, action: &backups::Acti
 pub struct FailureStreak(u32);
 
 impl FailureStreak {
-    /// The delay after one more failure. The hint comes from a plugin or a server, so it is capped.
+    /// Returns the delay after one more failure. The hint comes from a plugin or a server, so it is capped.
     pub fn next_ms(&mut self, hint_ms: u32) -> u64 {
         let delay_ms = backoff::doubled_ms(BACKOFF_MS, self.0, BACKOFF_MS_MAX);
         self.0 = self.0.saturating_add(1);
@@ -440,13 +440,13 @@ impl FailureStreak {
     }
 }
 
-/// A plan, what is held back of it, and the plugin's notices.
+/// Returns a plan, what is held back of it, and the plugin's notices.
 fn plan_text(active: &ActivePlugin, plan: &BackupPlan, state: PlanInput<'_>, cpu_ms: u64) -> String {
     tail::with_held_back(&describe(plan, state.backups), state.held_back(plan, cpu_ms))
         + &notices_text(&active.notices(PolicyKind::BackupSchedule))
 }
 
-/// A plan as `plugin tail` shows it, with the backups that it deletes.
+/// Returns a plan as `plugin tail` shows it, with the backups that it deletes.
 fn describe(plan: &BackupPlan, backups: &[ExistingBackup]) -> String {
     let text = format!("{}, delete {}: {}", plan.action.as_str(), plan.delete.len(), plan.reason);
     let deleted: BTreeSet<&str> = plan.delete.iter().map(String::as_str).collect();

@@ -32,7 +32,7 @@ pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>) {
     }
 }
 
-/// The plugin under which the store would not have been compacted so far.
+/// Returns the plugin under which the store would not have been compacted so far.
 async fn defeated_plugin(
     context: &Arc<JobContext>,
     rpcs: &Arc<impl MemberRpcs>,

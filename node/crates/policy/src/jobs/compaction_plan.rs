@@ -156,7 +156,8 @@ impl PlanningStats {
         }
     }
 
-    /// The revision that a plugin would compact to now. `None` if it compacts nothing or fails. The call has no effect.
+    /// Returns the revision that a plugin would compact to now. `None` if it compacts nothing or fails. The call has no
+    /// effect.
     pub(super) fn would_compact_to(&self, context: &JobContext, plugin: &PreparedPlugin, ctx: Ctx) -> Option<Revision> {
         let mut instance = plugin_state::preflight_instance(context, plugin, PolicyKind::Compaction).ok()?;
         let input = Input { last: None, ..self.input(context, ctx) };
@@ -194,7 +195,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         }
     }
 
-    /// A plan that was held back need not wait for its next call.
+    /// Returns whether the plugins are due early. A plan that was held back need not wait for its next call.
     fn is_due_early(&mut self) -> bool {
         let holders = history_hold::holders(&self.context).len();
         holders < std::mem::replace(&mut self.holders, holders)
@@ -340,7 +341,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
         }
     }
 
-    /// Whether the wall-clock time of a call is in doubt. Warns when that begins.
+    /// Returns whether the wall-clock time of a call is in doubt. Warns when that begins.
     fn distrusts(&mut self, clock_ms: u64) -> bool {
         let (was_distrusted, (db_bytes, quota_bytes)) = (self.clock.is_distrusted(), self.context.admitter.space());
         self.clock.observe(self.context.now_ms(), clock_ms, plan::is_near_quota(db_bytes, quota_bytes));
@@ -483,7 +484,7 @@ fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)
 }
 
-/// An estimate of the versions in the store. Each revision since the compacted one left at least one.
+/// Returns an estimate of the versions in the store. Each revision since the compacted one left at least one.
 pub(crate) fn versions(live_keys: u64, ctx: &Ctx) -> u64 {
     // The compacted revision is -1 before the first compaction.
     live_keys + u64::try_from(ctx.revision - ctx.compact_revision.max(0)).unwrap_or(0)

@@ -27,7 +27,8 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The CPU time after which a forecast ends early. The preview of a rollback makes two, and must not take long.
 const CPU_MS_MAX: u64 = 1_500;
-/// The same by the wall clock. On a saturated machine, a trial that timed out would stop its command.
+/// The wall-clock time after which a forecast ends early. On a saturated machine, a preflight check that timed out
+/// would stop its command.
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// The backups or limits that a sentence names. A prefix at its limit is always named.
 const NAMED_MAX: usize = 6;
@@ -42,16 +43,16 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    /// For what a policy does.
+    /// The steps of a forecast that shows what a policy does.
     pub(super) const FINE: Self = Self { first_day_ms: 5 * MINUTE_MS, later_ms: 30 * MINUTE_MS };
-    /// For whether it fails.
+    /// The steps of a forecast that only looks for a failure.
     pub(super) const COARSE: Self = Self { first_day_ms: HOUR_MS, later_ms: DAY_MS };
 }
 
 /// One policy's run through the week.
 pub(super) struct Forecast<'a> {
     context: &'a JobContext,
-    /// `None` for this member's flags.
+    /// The plugin. `None` if the policy is this member's flags.
     plugin: Option<&'a PreparedPlugin>,
     start: Ctx,
     instance: Option<TestInstance<'a>>,
@@ -76,7 +77,7 @@ impl<'a> Forecast<'a> {
         }
     }
 
-    /// Whether a call has used the state or the members.
+    /// Returns whether a call has used the state or the members.
     pub(super) fn has_used_state(&self) -> bool {
         self.instance.as_ref().is_some_and(TestInstance::has_used_state)
     }
@@ -125,7 +126,8 @@ impl<'a> Forecast<'a> {
         PolicyForecast { compact_at_ms: Some(first.at_ms), compact_to: Some(first.to), ..self.saying(&text) }
     }
 
-    /// Assumes that there is always something to back up, and that each backup is verified at once.
+    /// Forecasts the backups. Assumes that there is always something to back up, and that each backup is verified at
+    /// once.
     pub(super) fn backups(&mut self, existing: &[ExistingBackup], steps: Steps) -> PolicyForecast {
         let (schedule, start) = (self.context.flags.backups, self.start);
         let db_bytes = self.context.store.get().sizes().allocated_bytes;
@@ -280,7 +282,7 @@ impl<'a> Forecast<'a> {
         if at_ms == self.start.now_ms { "now".to_owned() } else { format!("at {}", date::text(at_ms)) }
     }
 
-    /// The time that the run has covered.
+    /// Returns the time that the run has covered.
     fn span(&self) -> String {
         if self.failure.is_some() {
             return format!("before it fails {}", self.when(self.reached_ms));

@@ -10,7 +10,7 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::JobContext;
 
-/// The compaction policy that a change of this plugin replaces, if it lets another revision decide.
+/// Returns the compaction policy that a change of this plugin replaces, if it lets another revision decide.
 pub fn replaced_by(context: &JobContext, name: &str, change: &Change) -> Option<ReplacedPolicy> {
     let JobContext { registry, store, .. } = context;
     let before = registry.list();
@@ -37,7 +37,7 @@ pub fn replaced_by(context: &JobContext, name: &str, change: &Change) -> Option<
     Some(ReplacedPolicy { plugin, identity, successor: successor.name.clone(), until_ms })
 }
 
-/// The first enforced plugin that may be a compaction plugin.
+/// Returns the first enforced plugin that may be a compaction plugin.
 fn decider<'a>(context: &JobContext, plugins: &'a [Plugin]) -> Option<&'a Plugin> {
     plugins.iter().find(|plugin| {
         let Some(current) = &plugin.current else { return false };
@@ -46,7 +46,7 @@ fn decider<'a>(context: &JobContext, plugins: &'a [Plugin]) -> Option<&'a Plugin
     })
 }
 
-/// The policies whose history is held against the enforced compaction plugin.
+/// Returns the policies whose history is held against the enforced compaction plugin.
 pub fn holders(context: &JobContext) -> Vec<ReplacedPolicy> {
     let table = context.loaded_plugins.table();
     let Some(decider) = table.decider(PolicyKind::Compaction) else { return Vec::new() };

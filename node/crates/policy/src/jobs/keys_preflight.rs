@@ -1,6 +1,6 @@
 //! Asks a guard about the keys that exist, as if they were written again.
 //!
-//! The result names keys, and a guard's message may quote values. So only root may ask for a trial.
+//! The result names keys, and a guard's message may quote values. So only root may ask for a preflight check.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use kuorum_store::mvcc::CurrentStore;
 
 use crate::loaded_plugins::reader::StoreKvReader;
 
-/// The trial ends at the first of these bounds. Each prefix of the guard gets an equal share of what is left.
+/// The preflight check ends at the first of these bounds. Each prefix of the guard gets an equal share of what is left.
 const KEYS_MAX: u64 = 10_000;
 const TIME_MAX: Duration = Duration::from_secs(5);
 /// Keys that are read at once. Each value may have 1.5 MiB.
@@ -38,7 +38,7 @@ struct Share {
 }
 
 impl<'a> KeysPreflight<'a> {
-    /// `None` if the plugin checks no put. The error is a sentence.
+    /// Calls the plugin for the existing keys. Returns `None` if the plugin checks no put. The error is a sentence.
     pub(super) fn run(&self) -> Result<Option<PluginKeysTrial>, String> {
         let (prefixes, began) = (self.plugin.put_prefixes(), Stopwatch::start());
         if prefixes.is_empty() {
@@ -81,7 +81,7 @@ impl<'a> KeysPreflight<'a> {
         }
     }
 
-    /// A guard may limit a rate. So only the refusal of a new instance counts.
+    /// Asks the guard about one key. A guard may limit a rate. So only the refusal of a new instance counts.
     fn ask(&self, instance: &mut Option<TestInstance<'a>>, pair: &KvPair) -> Result<Verdict, PluginFailure> {
         let request = SampleRequest::rewrite_of(pair, self.leases.ttl_of(LeaseId(pair.lease)));
         loop {

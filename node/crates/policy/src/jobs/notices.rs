@@ -103,14 +103,14 @@ impl Notifier {
         if self.context.registry.are_notices_paused(&active.name) {
             receivers = Some(Vec::new());
         }
-        let mut standings = match kind {
+        let mut statuses = match kind {
             _ if receivers.as_ref().is_none_or(Vec::is_empty) => Vec::new(),
             // Every member with a target calls a schedule, and the leader may have none.
             PolicyKind::BackupSchedule => rpcs.standings().await,
-            _ => vec![active.standing()],
+            _ => vec![active.status()],
         };
-        standings.retain(|standing| standing.name == active.name && standing.revision == active.revision);
-        let (notices, is_complete) = notices_of(&active.name, kind, &standings);
+        statuses.retain(|status| status.name == active.name && status.revision == active.revision);
+        let (notices, is_complete) = notices_of(&active.name, kind, &statuses);
         Source { plugin: active.name.clone(), kind: kind.as_str(), receivers, notices, is_complete }
     }
 
@@ -186,12 +186,12 @@ impl Notifier {
     }
 }
 
-/// The notices of a plugin, and whether they are all. They are not before its first answer, and while it fails.
-fn notices_of(plugin: &str, kind: PolicyKind, standings: &[PluginStanding]) -> (Vec<PluginNotice>, bool) {
-    let answers = standings.iter().flat_map(|standing| &standing.notices).filter(|raised| raised.kind == kind.as_str());
+/// Returns the notices of a plugin, and whether they are all. They are not before its first answer, and while it fails.
+fn notices_of(plugin: &str, kind: PolicyKind, statuses: &[PluginStanding]) -> (Vec<PluginNotice>, bool) {
+    let answers = statuses.iter().flat_map(|status| &status.notices).filter(|raised| raised.kind == kind.as_str());
     let best = answers.max_by_key(|raised| (raised.newest_backup_ms, raised.notices.len()));
     let mut notices = best.map(|raised| raised.notices.clone()).unwrap_or_default();
-    let mut failures = standings.iter().flat_map(|standing| &standing.call_failures);
+    let mut failures = statuses.iter().flat_map(|status| &status.call_failures);
     // A schedule may fail on one member, and answer on the others.
     let failure = failures.find(|failure| failure.is_ongoing && failure.kind == kind.as_str());
     notices.extend(failure.map(|failure| PluginNotice {

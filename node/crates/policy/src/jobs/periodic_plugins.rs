@@ -45,7 +45,7 @@ pub(super) trait PeriodicPolicy: 'static {
     /// Called at each poll on the leader, before any plugin is called.
     fn begin(&mut self, is_new_term: bool);
 
-    /// Whether the plugins are due now, whatever pause they have asked for. Called once after each `begin`.
+    /// Returns whether the plugins are due now, whatever pause they have asked for. Called once after each `begin`.
     fn is_due_early(&mut self) -> bool {
         false
     }
@@ -67,7 +67,7 @@ pub(super) trait PeriodicPolicy: 'static {
     /// the pause before the next call, in milliseconds.
     async fn execute(&mut self, call: &PeriodicCall<Self::Stats>, answer: Self::Answer, cpu_ms: u64) -> u64;
 
-    /// The main inputs of a call, for the plugin's history.
+    /// Returns the main inputs of a call, for the plugin's history.
     fn inputs_text(context: &JobContext, call: &PeriodicCall<Self::Stats>) -> String;
 
     /// Counts a call that gave no answer.
@@ -82,7 +82,7 @@ pub(super) struct PeriodicCall<S> {
 }
 
 impl<S> PeriodicCall<S> {
-    /// Tells `plugin tail` and the plugin's history of this call.
+    /// Reports this call to `plugin tail` and to the plugin's history.
     pub(super) fn broadcast<P: PeriodicPolicy<Stats = S>>(
         &self,
         context: &JobContext,
@@ -285,7 +285,7 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
     }
 }
 
-/// The pause after a call that failed and took `cpu_ms`, in milliseconds.
+/// Returns the pause after a call that failed and took `cpu_ms`, in milliseconds.
 pub(crate) fn retry_ms(failure: &PluginFailure, cpu_ms: u64) -> u64 {
     let retry_ms = match failure {
         PluginFailure::Transient { retry_ms, .. } => plan::next_call_ms(*retry_ms),

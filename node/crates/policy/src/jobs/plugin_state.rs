@@ -31,7 +31,7 @@ pub(super) enum CommitError {
     Failed(PluginFailure),
 }
 
-/// The record that follows `stored`, with a state that this revision has returned.
+/// Returns the record that follows `stored`, with a state that this revision has returned.
 pub(super) fn next_record(stored: StoredPluginState, revision: u64, state: PluginState) -> StoredPluginState {
     // A compaction that another revision has asked for may be the reason why that was replaced.
     let compact_to = if stored.revision == revision { stored.compact_to } else { 0 };
@@ -78,7 +78,7 @@ pub(super) fn preflight_instance<'a>(
     Ok(instance)
 }
 
-/// The members that a schedule sees. Each tells its build when it acknowledges a revision of that schedule.
+/// Returns the members that a schedule sees. Each reports its build when it acknowledges a revision of that schedule.
 pub(super) fn membership(members: &Members, registry: &PluginRegistry, schedule: &str) -> Vec<ClusterMember> {
     let plugin = registry.get(schedule).unwrap_or_default();
     let mut all = Vec::new();

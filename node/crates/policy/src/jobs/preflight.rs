@@ -1,4 +1,5 @@
-//! Tries a revision before it is enforced: on the cluster's present input, and on generated input. Nothing is executed.
+//! The preflight check, which calls a revision before it is enforced: on the cluster's present input, and on generated
+//! input. Nothing is executed.
 //!
 //! A failure on the real input is an objection. Generated input may never occur, so a failure on it is a warning,
 //! unless a guard answers no request at all.
@@ -34,7 +35,7 @@ const FORGETS_INCREMENTS: &str = "the plugin deletes only full backups. A full b
 pub struct Preflight {
     context: JobContext,
     plugin: PreparedPlugin,
-    /// Only for a plugin of their kind, since all members are asked.
+    /// The statistics are collected only for a plugin of their kind, since all members are asked.
     stats: Option<PlanningStats>,
     usage: Vec<MemberUsage>,
     backups: Vec<ExistingBackup>,
@@ -84,7 +85,8 @@ impl Preflight {
         response
     }
 
-    /// The week under the policy in force. `None` if that is the tried revision, or is not ready on this member.
+    /// Returns the week under the policy in force. `None` if that is the tried revision, or is not ready on this
+    /// member.
     fn forecast_in_force(&self, kind: PolicyKind, ctx: Ctx) -> Option<PolicyForecast> {
         let table = self.context.loaded_plugins.table();
         let plugin = match table.decider(kind) {
@@ -104,7 +106,7 @@ impl Preflight {
         Some(self.forecast(kind, &mut Forecast::new(&self.context, plugin, ctx)))
     }
 
-    /// The week under the tried revision. Adds what goes wrong in it to the response.
+    /// Returns the week under the tried revision. Adds what goes wrong in it to the response.
     fn forecast_tried(&self, kind: PolicyKind, ctx: Ctx, response: &mut PluginTrialResponse) -> PolicyForecast {
         let mut run = Forecast::new(&self.context, Some(&self.plugin), ctx);
         let forecast = self.forecast(kind, &mut run);

@@ -326,7 +326,7 @@ impl Preparer {
         })
     }
 
-    /// This member's acknowledgement of a revision that it has tried to prepare.
+    /// Returns this member's acknowledgement of a revision that it has tried to prepare.
     fn ack_of(&self, revision: &PluginRevision, level: Level) -> PluginAck {
         let failure = self.outcomes[&revision.identity].failure.clone();
         let mut ack = PluginAck { member_id: self.parts.member.0, failure, ..PluginAck::default() };

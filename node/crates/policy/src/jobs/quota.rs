@@ -167,7 +167,7 @@ pub(super) fn with_input(
     call(&input)
 }
 
-/// The alarm that is active, whoever raised it.
+/// Returns the alarm that is active, whoever raised it.
 pub(crate) fn raised_alarm(decision: &QuotaDecision, is_nospace: bool) -> Alarm {
     match decision.alarm() {
         _ if is_nospace => Alarm::Nospace,
@@ -240,7 +240,7 @@ impl AlarmHold {
         QuotaStep { change, pause_ms: plan::pause_ms(next_call_in_ms, cpu_ms).0, held_back }
     }
 
-    /// The alarm to propose. A higher one applies at once, a lower one only after [`ALARM_MS_MIN`].
+    /// Returns the alarm to propose. A higher one applies at once, a lower one only after [`ALARM_MS_MIN`].
     fn decide(&mut self, active: QuotaAlarm, wanted: QuotaAlarm, now_ms: u64) -> QuotaAlarm {
         if wanted > active {
             self.since_ms = now_ms;

@@ -38,7 +38,7 @@ pub enum CallSite {
     BusyIoWorker,
     /// A thread of the pool for slow plugins, with nothing else queued.
     SlowPool,
-    /// The same while other requests are queued for the pool. Slow plugins in shadow mode are skipped.
+    /// A thread of the pool for slow plugins, while other requests are queued. Slow plugins in shadow mode are skipped.
     BusySlowPool,
 }
 
@@ -126,14 +126,14 @@ impl RetainedValues {
         Ok(Self(retained))
     }
 
-    /// The keys that were looked up. The verdicts depend on them.
+    /// Returns the keys that were looked up. The verdicts depend on them.
     fn read_set(&self) -> ReadSet {
         let entry = |(key, kv): (&Bytes, &KeyValue)| ReadSetEntry { key: key.clone(), mod_revision: kv.mod_revision };
         self.0.iter().map(entry).collect()
     }
 }
 
-/// A put as plugins see it, with the value and the lease that it keeps.
+/// Returns a put as plugins see it, with the value and the lease that it keeps.
 pub fn op_of_put<'a>(request: &'a PutRequest, retained: &'a RetainedValues) -> Op<'a> {
     let (mut value, mut lease) = (&request.value, request.lease);
     if let Some(known) = retained.0.get(&request.key) {
@@ -143,12 +143,12 @@ pub fn op_of_put<'a>(request: &'a PutRequest, retained: &'a RetainedValues) -> O
     Op::Put { key: &request.key, value, lease, prev_kv: request.prev_kv }
 }
 
-/// Whether a put leaves its key's value or lease unchanged.
+/// Returns whether a put leaves its key's value or lease unchanged.
 pub fn retains(put: &PutRequest) -> bool {
     put.ignore_value || put.ignore_lease
 }
 
-/// The puts of a transaction that keep a value or a lease.
+/// Returns the puts of a transaction that keep a value or a lease.
 pub fn retaining_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
     let mut puts = Vec::new();
     visit_operations(request, &mut false, &mut |operation| match operation {
@@ -158,9 +158,9 @@ pub fn retaining_puts_of_txn(request: &TxnRequest) -> Vec<&PutRequest> {
     puts
 }
 
-/// The operations of a transaction that plugins check: puts and deletes of both branches, at any depth and in order.
-/// The flag says whether compares decide between the branches. If the transaction only deletes single keys, its deletes
-/// are plain.
+/// Returns the operations of a transaction that plugins check: puts and deletes of both branches, at any depth and in
+/// order. The flag says whether compares decide between the branches. If the transaction only deletes single keys, its
+/// deletes are plain.
 pub fn ops_of_txn<'a>(request: &'a TxnRequest, retained: &'a RetainedValues) -> (Vec<Op<'a>>, bool) {
     let (mut ops, mut conditional) = (Vec::new(), false);
     visit_operations(request, &mut conditional, &mut |operation| match operation {
@@ -186,7 +186,7 @@ pub fn mark_plain_deletes(ops: &mut [Op<'_>]) {
     }
 }
 
-/// A DeleteRange call as plugins see it.
+/// Returns a DeleteRange call as plugins see it.
 pub fn op_of_delete(request: &DeleteRangeRequest) -> Op<'_> {
     Op::PlainDelete { key: &request.key, range_end: range_end_of(request) }
 }
@@ -196,26 +196,26 @@ fn range_end_of(request: &DeleteRangeRequest) -> Option<&[u8]> {
 }
 
 impl PluginTable {
-    /// Whether any plugin must check one of these operations.
+    /// Returns whether any plugin must check one of these operations.
     #[inline]
     pub fn matches_any(&self, ops: &[Op<'_>]) -> bool {
         self.of(PolicyKind::Admission).iter().any(|plugin| ops.iter().any(|op| plugin.matches(op)))
     }
 
-    /// Whether an enforced plugin checks the plain deletes of any key.
+    /// Returns whether an enforced plugin checks the plain deletes of any key.
     pub fn checks_deletes(&self) -> bool {
         let all = Op::PlainDelete { key: &[0], range_end: Some(&[0]) };
         self.in_mode(PolicyKind::Admission, Enforcement::Enforced).any(|plugin| plugin.matches(&all))
     }
 
-    /// Whether an enforced plugin would have to check more than `ops_max` operations.
+    /// Returns whether an enforced plugin would have to check more than `ops_max` operations.
     pub fn has_too_many_ops(&self, ops: &[Op<'_>], ops_max: usize) -> bool {
         let matched_ops = |plugin: &Arc<ActivePlugin>| ops.iter().filter(|op| plugin.matches(op)).count();
         let mut enforced = self.in_mode(PolicyKind::Admission, Enforcement::Enforced);
         ops.len() > ops_max && enforced.any(|plugin| matched_ops(plugin) > ops_max)
     }
 
-    /// Whether a plugin that must check these operations may be too slow for this thread.
+    /// Returns whether a plugin that must check these operations may be too slow for this thread.
     #[inline]
     pub fn is_too_slow(&self, ops: &[Op<'_>], site: CallSite) -> bool {
         let is_slow = |plugin: &Arc<ActivePlugin>| {

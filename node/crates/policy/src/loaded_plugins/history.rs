@@ -31,7 +31,7 @@ struct PluginLines {
 
 #[derive(Default)]
 struct Lines {
-    /// The oldest first.
+    /// The lines, oldest first.
     kept: VecDeque<PluginTailLine>,
     bytes: usize,
     /// The time of the newest line that was dropped.
@@ -54,7 +54,8 @@ impl PluginLogHistory {
         }
     }
 
-    /// The lines from a Unix time on. With `lines_max`, only that many of each sort, and no word of dropped ones.
+    /// Returns the lines from a Unix time on. With `lines_max`, only that many of each sort, and no word of dropped
+    /// ones.
     pub fn since(&self, plugin: &str, since_ms: i64, lines_max: Option<usize>) -> PluginHistory {
         let (plugins, mut history) = (self.0.lock(), PluginHistory::default());
         let Some(PluginLines { plans, verdicts, logs, .. }) = plugins.get(plugin) else { return history };
@@ -70,7 +71,7 @@ impl PluginLogHistory {
 }
 
 impl Lines {
-    /// A repetition takes the place of its predecessor.
+    /// Adds a line. A repetition takes the place of its predecessor.
     fn add(&mut self, mut line: PluginTailLine) {
         line.first_ms = line.unix_ms;
         if let Some(last) = self.kept.pop_back_if(|last| says_the_same(last, &line)) {

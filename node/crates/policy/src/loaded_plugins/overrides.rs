@@ -37,7 +37,7 @@ impl Overrides {
         *self.last.lock() = Some(compaction);
     }
 
-    /// The last override, if it is recent at this Unix time.
+    /// Returns the last override, if it is recent at this Unix time.
     pub fn recent(&self, clock_ms: u64) -> Option<CompactionOverride> {
         self.last.lock().clone().filter(|last| clock_ms.abs_diff(last.at_ms) < SHOWN_MS)
     }

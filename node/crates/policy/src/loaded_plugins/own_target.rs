@@ -1,4 +1,4 @@
-//! The plugin behind the URL of `--backup-to`. It belongs to this member alone, so the cluster's registry lacks it.
+//! The plugin behind the URL of `--backup-to`. It belongs to this member alone, so it is not in the cluster's registry.
 //! This module also describes the enforced plugin that overrides it.
 
 use std::collections::BTreeMap;
@@ -16,15 +16,15 @@ const PLACE_FIELDS: [&str; 3] = ["bucket", "prefix", "folder"];
 
 pub struct OwnTarget {
     pub url: String,
-    /// Like [`super::ActivePlugin::settings_digest`].
+    /// A digest of the grants and the configuration, as in [`super::ActivePlugin::settings_digest`].
     pub settings: u64,
-    /// `None` until the first attempt to prepare it has ended.
+    /// The prepared plugin, or why there is none. `None` until the first attempt to prepare it has ended.
     // A lock, since the prepare thread writes and the backup threads read. It is held for a copy.
     outcome: Mutex<Option<Result<PreparedPlugin, String>>>,
 }
 
 impl OwnTarget {
-    /// The prepared plugin, or why there is none. `None` while it is being prepared.
+    /// Returns the prepared plugin, or why there is none. `None` while it is being prepared.
     pub fn outcome(&self) -> Option<Result<PreparedPlugin, String>> {
         self.outcome.lock().clone()
     }
@@ -35,7 +35,7 @@ impl OwnTarget {
 }
 
 impl ActivePlugin {
-    /// Tells people where this backup target stores. `directories` is the value of `--plugin-dirs`.
+    /// Describes where this backup target stores its backups. `directories` is the value of `--plugin-dirs`.
     pub fn backup_place(&self, prepared: &PreparedPlugin, directories: &BTreeMap<String, PathBuf>) -> String {
         let granted = self.stored.outside.clone().unwrap_or_default();
         let mut parts = Vec::new();
@@ -60,14 +60,15 @@ impl ActivePlugin {
 }
 
 impl LoadedPlugins {
-    /// Call it once, before the threads start.
+    /// Registers the plugin of `--backup-to`. Call it once, before the threads start.
     pub fn set_own_target(&self, url: String, source: &PluginSource) {
         let settings = settings_digest(&source.external, &source.config);
         let is_first = self.0.own_target.set(Arc::new(OwnTarget { url, settings, outcome: Mutex::default() })).is_ok();
         assert!(is_first, "a member has one --backup-to");
     }
 
-    /// `None` unless `--backup-to` is a URL. An enforced backup-target plugin overrides it.
+    /// Returns this member's own target. `None` unless `--backup-to` is a URL. An enforced backup-target plugin
+    /// overrides it.
     pub fn own_target(&self) -> Option<&Arc<OwnTarget>> {
         self.0.own_target.get()
     }

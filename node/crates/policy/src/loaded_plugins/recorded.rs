@@ -59,7 +59,7 @@ pub(super) fn count_deletes(request: &mut PluginRecordedRequest, store: &Store) 
     }
 }
 
-/// The impacts of a recorded request's deletes, as far as the recording has them.
+/// Returns the impacts of a recorded request's deletes, as far as the recording has them.
 pub fn impacts(request: &PluginRecordedRequest) -> AssumedImpacts {
     let impact = |PluginRecordedImpact { keys, bytes }| Impact { keys, bytes };
     let deletes = request.ops.iter().filter_map(|op| match op.op.as_ref()? {

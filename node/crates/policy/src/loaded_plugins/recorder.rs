@@ -347,12 +347,12 @@ mod tests {
             with_input(&[put(b"/a", &value)], |input| recorders.start_record().unwrap().set(input, None));
         }
         assert!(recording.queue.waiting.lock().bytes <= WAITING_BYTES_MAX);
-        let (mut told, mut dropped) = (0, 0);
+        let (mut received, mut dropped) = (0, 0);
         while let Some(records) = recording.queue.take() {
-            told += records.records.len() as u64;
+            received += records.records.len() as u64;
             dropped += records.left_out;
         }
-        assert_eq!((told, dropped), (15, 5));
+        assert_eq!((received, dropped), (15, 5));
         assert_eq!(recording.queue.waiting.lock().bytes, 0);
         assert!(matches!(
             recorders.open(&PluginRecordRequest { prefixes: vec![value; 65], value_bytes_max: 0 }),

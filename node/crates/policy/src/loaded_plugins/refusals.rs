@@ -42,7 +42,7 @@ impl RefusalLog {
         writes.push_front(write);
     }
 
-    /// The writes, the newest first.
+    /// Returns the writes, the newest first.
     pub fn list(&self) -> Vec<RefusedWrite> {
         self.0.lock().iter().cloned().collect()
     }

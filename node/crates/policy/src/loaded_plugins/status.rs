@@ -8,14 +8,14 @@ use kuorum_state::policy::plugins::revisions_of;
 use super::{ActivePlugin, Enforcement, LoadedPlugins, Readiness, RevisionState};
 
 impl LoadedPlugins {
-    /// The status of every revision of these plugins.
+    /// Returns the status of every revision of these plugins.
     pub fn statuses<'a>(&self, plugins: impl IntoIterator<Item = &'a Plugin>) -> Vec<PluginStanding> {
         let state = self.0.state.lock();
         let revisions = plugins.into_iter().flat_map(revisions_of);
         revisions.map(|(name, revision)| plugin_status(name, revision.number, state.get(&revision.identity))).collect()
     }
 
-    /// The names of active plugins that this member does not call, because they failed too often.
+    /// Returns the names of active plugins that this member does not call, because they failed too often.
     pub(crate) fn quarantined(&self) -> Vec<String> {
         let table = self.table();
         let quarantined = table.all().filter(|plugin| plugin.is_quarantined());
@@ -25,7 +25,7 @@ impl LoadedPlugins {
         names
     }
 
-    /// The names of enforced admission plugins that can't be called, and that have their writes refused then.
+    /// Returns the names of enforced admission plugins that can't be called, and that have their writes refused then.
     pub fn refusing(&self) -> Vec<String> {
         let table = self.table();
         let closed = table.in_mode(PolicyKind::Admission, Enforcement::Enforced).filter(|plugin| !plugin.fails_open());
@@ -37,15 +37,16 @@ impl LoadedPlugins {
             .collect()
     }
 
-    /// The name of an enforced admission plugin that this member prepares for the first time. Writes wait for it.
+    /// Returns the name of an enforced admission plugin that this member prepares for the first time. Writes wait for
+    /// it.
     pub fn preparing_guard(&self) -> Option<String> {
         let table = self.table();
         let mut enforced = table.in_mode(PolicyKind::Admission, Enforcement::Enforced);
         enforced.find(|plugin| matches!(plugin.readiness(), Readiness::Preparing)).map(|plugin| plugin.name.clone())
     }
 
-    /// Whether this member still prepares a plugin that may be the backup target. Any may be, until its manifest is
-    /// read.
+    /// Returns whether this member still prepares a plugin that may be the backup target. Any may be, until its
+    /// manifest is read.
     pub fn is_preparing_backup_target(&self) -> bool {
         match self.table().decider(PolicyKind::BackupTarget) {
             Some(plugin) => matches!(plugin.readiness(), Readiness::Preparing),
@@ -53,12 +54,12 @@ impl LoadedPlugins {
         }
     }
 
-    /// The name and revision of the active backup target plugin.
+    /// Returns the name and revision of the active backup target plugin.
     pub fn backup_target(&self) -> Option<(String, u64)> {
         self.table().decider(PolicyKind::BackupTarget).map(|plugin| (plugin.name.clone(), plugin.revision))
     }
 
-    /// Whether this member has begun to prepare any plugin.
+    /// Returns whether this member has begun to prepare any plugin.
     pub fn has_plugins(&self) -> bool {
         !self.0.state.lock().is_empty()
     }
@@ -74,7 +75,7 @@ impl LoadedPlugins {
 }
 
 impl ActivePlugin {
-    pub(crate) fn standing(&self) -> PluginStanding {
+    pub(crate) fn status(&self) -> PluginStanding {
         plugin_status(&self.name, self.revision, Some(&self.state))
     }
 
@@ -83,7 +84,7 @@ impl ActivePlugin {
     }
 }
 
-/// A plugin's health and its consecutive failures. Failures are not counted during quarantine.
+/// Returns a plugin's health and its consecutive failures. Failures are not counted during quarantine.
 fn health(prepared: &PreparedPlugin) -> (PluginHealth, u32) {
     match prepared.health() {
         BreakerState::Closed { failures } => (PluginHealth::Ok, failures),
@@ -132,7 +133,7 @@ fn plugin_status(name: &str, revision: u64, state: Option<&RevisionState>) -> Pl
     }
 }
 
-/// It holds until the revision is prepared, so it is dated now.
+/// Describes a failed preparation. The failure lasts until the revision is prepared, so it is dated now.
 fn preparation_failure(text: &str) -> PluginCallFailure {
     let (kind, text, now_ms) = (PREPARATION.to_owned(), text.to_owned(), unix_ms());
     PluginCallFailure {

@@ -1,6 +1,6 @@
 //! The live feed of what plugins decide and log on this member, for `kuorum plugin tail`.
 //!
-//! No plugin waits for a listener. A slow listener loses the oldest lines and is told how many. Without listeners, an
+//! No plugin waits for a listener. A slow listener loses the oldest lines and learns how many. Without listeners, an
 //! allowed write costs one atomic load. All other lines also go into the [`PluginLogHistory`].
 
 use std::collections::BTreeMap;
@@ -97,7 +97,7 @@ impl Broadcaster {
         TailListener { broadcaster: self.clone(), plugin, lines, left_out: 0 }
     }
 
-    /// The last writes that plugins in shadow would have refused. They are kept whether or not anybody listens.
+    /// Returns the last writes that plugins in shadow would have refused. They are kept whether or not anybody listens.
     pub fn shadow_denials(&self) -> &RefusalLog {
         &self.0.shadow_denials
     }
@@ -204,7 +204,7 @@ impl PluginLogListener for Broadcaster {
     }
 
     fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String) {
-        // A revision that is only tried has no number.
+        // A revision that is only in a preflight check has no number.
         if revision == 0 {
             return;
         }
@@ -278,7 +278,7 @@ fn new_line(plugin: &ActivePlugin, kind: PolicyKind, unix_ms: u64) -> PluginTail
     }
 }
 
-/// A line about the first operation that the plugin matches.
+/// Returns a line about the first operation that the plugin matches.
 fn line_about(plugin: &ActivePlugin, input: &AdmissionInput<'_>) -> PluginTailLine {
     let mut line = new_line(plugin, PolicyKind::Admission, input.ctx.now_ms);
     let mut matching = input.ops.iter().filter(|op| plugin.matches(op));
@@ -337,9 +337,9 @@ mod tests {
     fn allow_lines_are_rate_limited_and_the_excess_is_counted() {
         let broadcaster = Broadcaster::default();
         let _listener = broadcaster.listen("a".to_owned());
-        let told = (0..ALLOWED_PER_SECOND_MAX + 5).filter(|_| broadcaster.may_send_allowed("a", 7)).count();
-        assert_eq!(told, ALLOWED_PER_SECOND_MAX as usize);
-        assert!(broadcaster.may_send_allowed("b", 7), "another plugin is told of all the same");
+        let sent = (0..ALLOWED_PER_SECOND_MAX + 5).filter(|_| broadcaster.may_send_allowed("a", 7)).count();
+        assert_eq!(sent, ALLOWED_PER_SECOND_MAX as usize);
+        assert!(broadcaster.may_send_allowed("b", 7), "the lines of another plugin are still sent");
         assert_eq!(broadcaster.0.allowed.lock().left_out.get("a"), Some(&5));
         assert!(broadcaster.may_send_allowed("a", 8));
     }

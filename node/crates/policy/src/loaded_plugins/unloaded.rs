@@ -1,4 +1,4 @@
-//! Revisions that a dry run wants prepared. They are in no registry, and only their trial calls them.
+//! Revisions that a dry run wants prepared. They are in no registry, and only their preflight check calls them.
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
@@ -7,7 +7,7 @@ use kuorum_proto::kuorum::v1::PluginRevision;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
-/// Each holds a component in memory.
+/// The most revisions in the queue. Each holds a component in memory.
 const QUEUED_MAX: usize = 4;
 
 /// The queue of the prepare thread.

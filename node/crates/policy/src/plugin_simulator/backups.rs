@@ -28,7 +28,7 @@ struct NewestBackup {
 
 pub(super) struct BackupJob<'a> {
     plugin: SimulatedPlugin<'a>,
-    /// Sorted by id.
+    /// The backups in the target, sorted by id.
     backups: Vec<ExistingBackup>,
     /// The position of each in the report.
     reported: BTreeMap<String, usize>,
@@ -95,7 +95,7 @@ impl<'a> BackupJob<'a> {
         Ok(self.due_ms)
     }
 
-    /// Returns the pause before the next step.
+    /// Plans, deletes and takes backups once. Returns the pause before the next step.
     fn step(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         if cluster.conditions.is_target_down && cluster.now_ms >= self.retry_at_ms {
             let text = "the target is down, so nothing is taken or deleted";
@@ -145,12 +145,12 @@ impl<'a> BackupJob<'a> {
         Ok(state.enforced_plan(planned.as_ref(), &schedule))
     }
 
-    /// The size of the changes since the newest backup.
+    /// Returns the size of the changes since the newest backup.
     fn unsaved_bytes(&self, cluster: &Cluster<'_>) -> u64 {
         self.newest.as_ref().map_or(0, |newest| whole(cluster.store.written_bytes - newest.written_bytes))
     }
 
-    /// Returns whether it deleted anything.
+    /// Deletes the backups that a plan names. Returns whether it deleted any.
     fn delete(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan) -> bool {
         let expired = deletable(&self.backups, &plan.delete);
         if expired.is_empty() {
@@ -262,7 +262,7 @@ impl<'a> BackupJob<'a> {
     }
 }
 
-/// A stand-in for the Raft index after these backups. It rises with each, and is never 0.
+/// Returns a stand-in for the Raft index after these backups. It rises with each, and is never 0.
 fn raft_index(taken: &[SimulatedBackup]) -> u64 {
     taken.len() as u64 + 1
 }

@@ -18,7 +18,7 @@ use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
 const DISK_BYTES_PER_MS: u64 = 100_000;
 /// The cost of adding a mark to a full timeline, in fuel that takes as long.
 const MARK_FUEL: u64 = 2_000;
-/// A plugin that asks is told of a verified backup from the last full hour.
+/// The interval of simulated verified backups. A plugin that asks gets one from the last full hour.
 const VERIFIED_EVERY_MS: u64 = 3_600_000;
 
 pub(super) struct CompactionJob<'a> {
@@ -57,7 +57,7 @@ impl<'a> CompactionJob<'a> {
         (self.due_ms, self.last, self.failing_since_ms, self.clock) = (0, None, None, None);
     }
 
-    /// Whether the native schedule applies.
+    /// Returns whether the native schedule applies.
     pub(super) fn lets_flags_compact(&self, cluster: &Cluster<'_>) -> bool {
         let (db_bytes, quota_bytes) = (cluster.store.db_bytes(0), cluster.load.quota_bytes);
         let keeper = match self.failing_since_ms {
@@ -88,7 +88,7 @@ impl<'a> CompactionJob<'a> {
         Ok(self.due_ms)
     }
 
-    /// Returns the pause before the next call.
+    /// Calls the plugin, and executes its plan. Returns the pause before the next call.
     fn call(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         let (ctx, store, marks) = (cluster.ctx(), &cluster.store, self.timeline.marks());
         let timeline: Vec<Mark> =

@@ -18,7 +18,7 @@ pub struct Load {
     pub new_keys_per_day: u64,
     /// The prefix of all keys.
     pub prefix: Vec<u8>,
-    /// 0 for none.
+    /// The quota, or 0 for none.
     pub quota_bytes: u64,
     pub members: u64,
     /// The native schedules. They apply without a plugin of their kind, and as its fallback.
@@ -128,7 +128,7 @@ impl Load {
         now
     }
 
-    /// The writes between two times, between which the conditions do not change.
+    /// Returns the writes between two times, between which the conditions do not change.
     pub(super) fn demand(&self, conditions: &Conditions, from_ms: u64, to_ms: u64) -> Demand {
         let passed_ms = (to_ms - from_ms) as f64;
         let weighted_ms = match (&self.pattern, conditions.writes_per_s) {
@@ -153,7 +153,7 @@ impl Pattern {
         Self { origin_ms, period_ms, sums }
     }
 
-    /// The integral of the factor over a time that begins at a Unix time.
+    /// Returns the integral of the factor over a time that begins at a Unix time.
     fn weighted_ms(&self, unix_ms: u64, for_ms: u64) -> f64 {
         let parts = self.sums.len() as u64 - 1;
         let up_to = |ms: u64| {
@@ -169,7 +169,7 @@ impl Pattern {
 }
 
 impl Phase {
-    /// Whether the phase is under way, and when that changes next.
+    /// Returns whether the phase is under way, and when that changes next.
     fn at(&self, now_ms: u64) -> (bool, u64) {
         let Some(since_ms) = now_ms.checked_sub(self.from_ms) else { return (false, self.from_ms) };
         let began_ms = now_ms - self.every_ms.map_or(since_ms, |every_ms| since_ms % every_ms);

@@ -32,7 +32,7 @@ impl<'a> QuotaJob<'a> {
         Ok(self.due_ms)
     }
 
-    /// Returns the pause before the next call.
+    /// Calls the plugin, and applies its decision. Returns the pause before the next call.
     fn call(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         let (store, load) = (&cluster.store, cluster.load);
         let (in_use_bytes, disk_free_bytes) = (store.in_use_bytes(), DISK_FREE_BYTES);

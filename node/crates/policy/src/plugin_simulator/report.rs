@@ -137,7 +137,7 @@ pub struct SimulatedBackup {
     pub bytes: u64,
     /// Whether it was verified when it was taken.
     pub verified: bool,
-    /// The earliest moment that it restores. An increment restores every moment since its base.
+    /// The earliest point in time that it restores. An increment restores every point in time since its base.
     pub covers_from_ms: u64,
     pub taken_ms: u64,
     pub deleted_ms: Option<u64>,
@@ -155,16 +155,16 @@ impl Report {
     /// Counts an event. `event` is called only if the event is kept.
     pub(super) fn record(&mut self, at_ms: u64, what: EventKind, cause: &'static str, event: impl FnOnce() -> Event) {
         let event = || Event { at_ms, what, cause, ..event() };
-        let has_room = self.event_bytes < EVENT_BYTES_MAX;
+        let has_space = self.event_bytes < EVENT_BYTES_MAX;
         let event = match self.totals.iter_mut().find(|tally| (tally.first.what, tally.first.cause) == (what, cause)) {
             Some(tally) => {
                 (tally.count, tally.last_ms) = (tally.count + 1, at_ms);
-                has_room.then(event)
+                has_space.then(event)
             }
             None => {
                 let first = event();
                 self.totals.push(Tally { count: 1, first: first.clone(), last_ms: at_ms });
-                has_room.then_some(first)
+                has_space.then_some(first)
             }
         };
         let Some(event) = event else { return self.events_left_out += 1 };
@@ -205,7 +205,7 @@ impl Event {
         Self { text, ..Self::default() }
     }
 
-    /// An event with the plugin's reason, if there is one.
+    /// Returns an event with the plugin's reason, if there is one.
     pub(super) fn because(text: String, reason: &str) -> Self {
         Self::saying(if reason.is_empty() { text } else { format!("{text}: {reason}") })
     }

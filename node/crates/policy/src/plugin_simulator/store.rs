@@ -104,7 +104,7 @@ impl StoreModel {
         whole(self.live_bytes + self.keys * OVERHEAD_BYTES as f64 + self.garbage_bytes - self.freed_bytes)
     }
 
-    /// The size of the database of the member at this position.
+    /// Returns the size of the database of the member at this position.
     pub(super) fn db_bytes(&self, position: usize) -> u64 {
         self.db_bytes[position]
     }
@@ -140,7 +140,8 @@ impl StoreModel {
         refusal.filter(|_| refusal != before)
     }
 
-    /// The writes and the new keys that pass the alarms, the prefix limits and the quota, and why others do not.
+    /// Returns the writes and the new keys that pass the alarms, the prefix limits and the quota, and why others do
+    /// not.
     fn admit(&mut self, load: &Load, writes: f64, new_keys: f64, pair_bytes: f64) -> (f64, f64, Option<&'static str>) {
         const OVER_QUOTA: &str = "the quota is reached, and NOSPACE stays until an operator disarms it";
         if self.is_over_quota {
@@ -161,9 +162,13 @@ impl StoreModel {
         self.carried_refusals += new_keys - fitting - refused;
         let writes = writes - refused;
         let free_bytes = load.quota_bytes.saturating_sub(self.in_use_bytes()) as f64;
-        let room = (free_bytes / (pair_bytes + OVERHEAD_BYTES as f64)).floor();
-        self.is_over_quota = load.quota_bytes > 0 && writes > room;
-        if self.is_over_quota { (room, fitting * room / writes, Some(OVER_QUOTA)) } else { (writes, fitting, refusal) }
+        let writes_max = (free_bytes / (pair_bytes + OVERHEAD_BYTES as f64)).floor();
+        self.is_over_quota = load.quota_bytes > 0 && writes > writes_max;
+        if self.is_over_quota {
+            (writes_max, fitting * writes_max / writes, Some(OVER_QUOTA))
+        } else {
+            (writes, fitting, refusal)
+        }
     }
 
     fn add_point(&mut self, at_ms: u64) {

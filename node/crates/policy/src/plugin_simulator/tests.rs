@@ -9,7 +9,7 @@ use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// One write a second, each of 1,000 bytes in the store.
+/// Returns one write a second, each of 1,000 bytes in the store.
 fn load() -> Load {
     Load {
         start_ms: 24 * HOUR_MS,

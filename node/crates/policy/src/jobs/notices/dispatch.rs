@@ -1,6 +1,6 @@
 //! Decides which notices are posted, and when. Nothing here does I/O or reads a clock.
 //!
-//! A notice is posted when it begins, changes and ends. It ends only on evidence: an answer that lacks it, or the end
+//! A notice is posted when it begins, changes and ends. It ends only on evidence: an answer without it, or the end
 //! of its plugin or grant. A plugin that has not answered, or fails, ends none.
 //!
 //! An Alertmanager gets its alerts again and again, and each end for as long as the alert could still live there.
@@ -15,13 +15,13 @@ use kuorum_proto::kuorum::v1::{NoticeOutbox, OutgoingNotice, PluginHttpGrant, Pl
 use super::body::ALERT_LIFE_MS;
 use crate::jobs::backup_plan::FailureStreak;
 
-/// Three plugins with four receivers each have up to 216 standing notices. Beyond the bound, the oldest ends are
-/// dropped.
+/// The size limit of the outbox. Three plugins with four receivers each have up to 216 active notices. Beyond the
+/// bound, the oldest ends are dropped.
 const OUTBOX_MAX: usize = 320;
 /// Failures in a row, after which a webhook is given up. With the backoff, that is a day. An Alertmanager then
 /// loses only the ends, since its alerts would expire without renewal.
 const ATTEMPTS_MAX: usize = 300;
-/// The time between two posts to an Alertmanager. It tells nobody of an alert that it has already.
+/// The time between two posts to an Alertmanager. It does not notify anybody again of an alert that it has already.
 const RENEWAL_MS: u64 = 30_000;
 /// The shortest time until a notice is posted again because only its figures have changed.
 const NEW_FIGURES_MS: u64 = 3_600_000;
@@ -30,7 +30,7 @@ const NEW_FIGURES_MS: u64 = 3_600_000;
 pub(super) struct Source {
     pub(super) plugin: String,
     pub(super) kind: &'static str,
-    /// `None` until it is prepared.
+    /// The plugin's receivers. `None` until it is prepared.
     pub(super) receivers: Option<Vec<PluginHttpGrant>>,
     pub(super) notices: Vec<PluginNotice>,
     /// Whether all other notices of it have ended.
@@ -110,7 +110,7 @@ impl Dispatch {
         }
     }
 
-    /// The batches to post at this monotonic time. A batch stays due until its outcome is reported.
+    /// Returns the batches to post at this monotonic time. A batch stays due until its outcome is reported.
     pub(super) fn due(&self, now_ms: u64) -> Vec<Batch> {
         let is_tried = |pace: &&SendRate| pace.failures < ATTEMPTS_MAX || pace.is_alertmanager();
         let ready = self.paces.iter().filter(is_tried).filter(|pace| now_ms >= pace.retry_at_ms);
@@ -186,7 +186,7 @@ impl Source {
         })
     }
 
-    /// Whether a notice may still stand, although it is not among these.
+    /// Returns whether a notice may still be active, although it is not among these.
     fn may_have(&self, known: &OutgoingNotice) -> bool {
         let is_granted =
             |receivers: &Vec<PluginHttpGrant>| receivers.iter().any(|receiver| is_sent_to(known, receiver));
@@ -197,12 +197,13 @@ impl Source {
     }
 }
 
-/// Other credentials make no other receiver.
+/// Returns whether a notice goes to this receiver. A change of credentials does not make it another receiver.
 fn is_sent_to(notice: &OutgoingNotice, receiver: &PluginHttpGrant) -> bool {
     notice.receiver.as_ref().is_some_and(|own| own.name == receiver.name && own.url == receiver.url)
 }
 
-/// For Alertmanager the severity is a label, so another severity is another alert.
+/// Returns whether two notices are the same alert. For Alertmanager the severity is a label, so another severity is
+/// another alert.
 fn is_about_same(known: &OutgoingNotice, new: &OutgoingNotice) -> bool {
     let (Some(receiver), Some(one), Some(other)) = (&new.receiver, &known.notice, &new.notice) else { return false };
     let has_same_labels =

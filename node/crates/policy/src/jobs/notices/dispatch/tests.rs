@@ -5,7 +5,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// A source with notices such as `full warning 80%`. `None` is a plugin that has not answered.
+/// Returns a source with notices such as `full warning 80%`. `None` is a plugin that has not answered.
 fn source(receiver: &str, notices: Option<&[&str]>) -> Source {
     let notice = |words: &&str| {
         let [name, severity, text] = Vec::from_iter(words.split(' ').map(str::to_owned)).try_into().unwrap();

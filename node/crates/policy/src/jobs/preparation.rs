@@ -18,7 +18,8 @@ use kuorum_base::backoff::Backoff;
 use kuorum_base::{debug, info, warn};
 use kuorum_external::ExternalConfig;
 use kuorum_plugin_host::{
-    Compiler, KvReader, PluginHost, PluginScope, PluginSource, PolicyKind, PreparedPlugin, RequestedLimits, Urgency,
+    Compiler, KvReader, PluginHost, PluginScope, PluginSource, PolicyKind, PrepareError, PreparedPlugin,
+    RequestedLimits, Urgency,
 };
 use kuorum_proto::kuorum::v1::{PluginAck, PluginAcknowledge, PluginMode, PluginRevision, plugin_command};
 use kuorum_raft::consensus::RaftHandle;
@@ -93,22 +94,38 @@ struct PrepareOutcome {
     is_transient: bool,
 }
 
-/// Why a revision is not ready.
-struct PrepareFailure {
-    /// A sentence for the operator.
-    text: String,
-    is_transient: bool,
-    /// Whether the cause is local to this member. Requests then wait until the plugin is ready.
-    is_local: bool,
+/// Why a revision is not ready. Each variant has a sentence for the operator.
+enum PrepareFailure {
+    /// A retry would fail in the same way.
+    Permanent(String),
+    /// The plugin did not start this time, and a retry may succeed.
+    Transient(String),
+    /// The cause is local to this member, and a retry may succeed. Requests wait until the plugin is ready.
+    Local(String),
 }
 
 impl PrepareFailure {
-    fn permanent(text: String) -> Self {
-        Self { text, is_transient: false, is_local: false }
+    /// Returns whether a retry may succeed.
+    fn is_transient(&self) -> bool {
+        !matches!(self, Self::Permanent(_))
     }
 
-    fn transient(text: String) -> Self {
-        Self { text, is_transient: true, is_local: true }
+    fn text(&self) -> &str {
+        let (Self::Permanent(text) | Self::Transient(text) | Self::Local(text)) = self;
+        text
+    }
+}
+
+impl From<PrepareError> for PrepareFailure {
+    fn from(error: PrepareError) -> Self {
+        let text = error.to_string();
+        if error.is_local() {
+            Self::Local(text)
+        } else if error.is_transient() {
+            Self::Transient(text)
+        } else {
+            Self::Permanent(text)
+        }
     }
 }
 
@@ -231,10 +248,11 @@ impl Preparer {
                 info!("prepared a plugin", plugin = name, revision = revision.number);
                 PrepareOutcome { failure: String::new(), is_transient: false }
             }
-            Err(PrepareFailure { text, is_transient, .. }) => {
+            Err(failure) => {
+                let text = failure.text();
                 let number = revision.number;
-                warn!("a plugin can't be prepared", plugin = name, revision = number, error = text.as_str());
-                PrepareOutcome { failure: truncate_failure(text.clone()), is_transient: *is_transient }
+                warn!("a plugin can't be prepared", plugin = name, revision = number, error = text);
+                PrepareOutcome { failure: truncate_failure(text.to_owned()), is_transient: failure.is_transient() }
             }
         };
         self.outcomes.insert(revision.identity.clone(), outcome);
@@ -247,10 +265,10 @@ impl Preparer {
                 }
                 loaded_plugins.set_outcome(registry, &revision.identity, Ok(prepared));
             }
-            Err(PrepareFailure { text, is_local: true, .. }) => {
-                loaded_plugins.set_local_failure(registry, &revision.identity, &text)
+            Err(PrepareFailure::Local(text)) => loaded_plugins.set_local_failure(registry, &revision.identity, &text),
+            Err(PrepareFailure::Permanent(text) | PrepareFailure::Transient(text)) => {
+                loaded_plugins.set_outcome(registry, &revision.identity, Err(text))
             }
-            Err(PrepareFailure { text, .. }) => loaded_plugins.set_outcome(registry, &revision.identity, Err(text)),
         }
         (self.parts.on_update)();
     }
@@ -263,9 +281,9 @@ impl Preparer {
         component: Bytes,
     ) -> Result<PreparedPlugin, PrepareFailure> {
         if Sha256::digest(&component).as_slice() != revision.sha256 {
-            return Err(PrepareFailure::permanent("the component does not match its SHA-256".to_owned()));
+            return Err(PrepareFailure::Permanent("the component does not match its SHA-256".to_owned()));
         }
-        self.parts.trusted_keys.check(&component, &revision.signature).map_err(PrepareFailure::permanent)?;
+        self.parts.trusted_keys.check(&component, &revision.signature).map_err(PrepareFailure::Permanent)?;
         let limits = revision.limits.unwrap_or_default();
         let urgency = match revision.mode() {
             PluginMode::Enforce => Urgency::Now,
@@ -287,17 +305,17 @@ impl Preparer {
     fn prepare_unloaded(&mut self, UnloadedRevision { name, revision, component, done }: UnloadedRevision) {
         if !done.is_closed() {
             // The caller may have given up meanwhile.
-            done.send(self.try_prepare(&name, &revision, component).map_err(|failure| failure.text)).ok();
+            done.send(self.try_prepare(&name, &revision, component).map_err(|failure| failure.text().to_owned())).ok();
         }
     }
 
-    /// Returns false if another attempt may succeed.
+    /// Prepares the plugin of `--backup-to`. Returns false if another attempt may succeed.
     fn prepare_own_target(&mut self) -> bool {
         let own = self.parts.loaded_plugins.own_target().cloned();
         let Some((own, (source, external))) = own.zip(self.parts.own_target.clone()) else { return true };
         let outcome = self.prepare_source(&source, external);
-        let is_final = !outcome.as_ref().is_err_and(|failure| failure.is_transient);
-        own.set_outcome(outcome.map_err(|failure| failure.text));
+        let is_final = !outcome.as_ref().is_err_and(PrepareFailure::is_transient);
+        own.set_outcome(outcome.map_err(|failure| failure.text().to_owned()));
         (self.parts.on_update)();
         is_final
     }
@@ -312,18 +330,14 @@ impl Preparer {
             none => {
                 let reader = Arc::clone(&self.parts.reader);
                 let host = PluginHost::start(&self.parts.cache_dir, Compiler::own_binary(), reader)
-                    .map_err(|error| PrepareFailure::transient(error.to_string()))?;
+                    .map_err(|error| PrepareFailure::Local(error.to_string()))?;
                 let host = none.insert(host);
                 host.set_listener(Arc::new(self.parts.loaded_plugins.broadcaster().clone()));
                 host
             }
         };
         host.set_external(external);
-        host.prepare(source).map_err(|error| PrepareFailure {
-            is_transient: error.is_transient(),
-            is_local: error.is_local(),
-            text: error.to_string(),
-        })
+        host.prepare(source).map_err(PrepareFailure::from)
     }
 
     /// Returns this member's acknowledgement of a revision that it has tried to prepare.

@@ -188,9 +188,16 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
     Ok(())
 }
 
+/// Returns whether a change without a revision number applies to all revisions. Loads and accepted losses do not.
+///
+/// The stored history has only the name of a change, such as "refused load", and no typed field for its kind.
+fn applies_to_revisions(change: &PluginChange) -> bool {
+    !change.change.ends_with("load") && !change.change.ends_with("loss")
+}
+
 fn change_row(change: &PluginChange) -> Vec<String> {
     let revision = match change.revision {
-        0 if change.change.ends_with("load") || change.change.ends_with("loss") => String::new(),
+        0 if !applies_to_revisions(change) => String::new(),
         0 => "all revisions".to_owned(),
         revision => format!("revision {revision}"),
     };

@@ -34,9 +34,10 @@ const WAL_WAIT_MS_MAX: u64 = 2_000;
 /// How long a member that the quorum has needed outlasts a cluster that seems to be down. Another one may only be slow.
 const DOWN_MS_MIN: u64 = 15_000;
 
+/// Why a member wants to leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// The member was told to stop.
+    /// The member has received a signal to stop.
     Stop,
     /// Its data has a lasting fault.
     Rebuild,
@@ -46,20 +47,21 @@ pub enum Purpose {
 #[derive(Clone, Debug, Default)]
 pub struct Answer {
     pub is_reachable: bool,
-    /// `None` for a build that does not tell.
+    /// `None` for a build that does not describe itself.
     pub build: Option<MemberBuild>,
     pub report: Option<MemberReport>,
     /// Whether the alarm CORRUPT names the member.
     pub is_alarmed: bool,
 }
 
+/// How far a leaving member can count on another voter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     /// Writes can count on it, and it can give a rebuilt member its data.
     Healthy,
     /// It holds the committed Raft log, and stays while another member has the turn.
     Corrupt,
-    /// It may exit at any moment.
+    /// It may exit at any time.
     Leaving,
     /// It is behind, or its disk is full or hangs.
     Impaired,
@@ -79,10 +81,11 @@ pub struct Voter {
     pub id: MemberId,
     pub name: String,
     pub health: Health,
-    /// Whether it was told to stop.
+    /// Whether the voter has received a signal to stop.
     pub is_stopping: bool,
 }
 
+/// Whether the leaving member holds the turn, and so may count on corrupt voters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
     Held,
@@ -113,7 +116,7 @@ pub enum StayReason {
     Unanswered,
     Unconnected,
     /// A rebuild would wait for disk space in this directory.
-    NoRoom {
+    NoDiskSpace {
         dir: String,
         needed_bytes: u64,
     },
@@ -127,50 +130,57 @@ impl fmt::Display for StayReason {
             Self::Quorum(missing) => {
                 write!(
                     f,
-                    "the other members are no quorum without it; down, behind or stopping: {}",
+                    "the other voters are not a quorum without this member; down, behind or stopping: {}",
                     missing.join(", ")
                 )
             }
-            Self::TurnTaken => f.write_str("another corrupt member has the turn, or an alarm is raised"),
+            Self::TurnTaken => f.write_str("another member is leaving first, or an alarm is raised"),
             Self::ClusterDown => f.write_str("the cluster has no quorum"),
             Self::Refused(text) => f.write_str(text),
-            Self::NoRoom { dir, needed_bytes } => write!(
+            Self::NoDiskSpace { dir, needed_bytes } => write!(
                 f,
-                "a rebuild keeps its data and fetches another copy, which takes {} MiB of free space in {dir}; free \
-                 some",
+                "a rebuild keeps the old data and fetches a new copy, which takes {} MiB of free space in {dir}; free \
+                 some disk space",
                 needed_bytes.div_ceil(1 << 20)
             ),
             Self::Unanswered => f.write_str("the other members do not answer in time"),
-            Self::Unconnected => f.write_str("it is not connected to the other members"),
+            Self::Unconnected => f.write_str("this member is not connected to the other members"),
         }
     }
 }
 
 impl Answer {
-    /// The test of a voter. `committed` is the asking member's commit index from before it asked.
+    /// Judges how far a leaving member can count on the voter that gave this answer. `committed` is the asking member's
+    /// commit index from before it asked.
     pub fn health(&self, committed: Index) -> Health {
+        if !self.is_reachable {
+            return Health::Unreachable;
+        }
+
         let build = self.build.clone().unwrap_or_default();
-        let report = match &self.report {
-            _ if !self.is_reachable => return Health::Unreachable,
-            Some(report) => report,
+        let Some(report) = &self.report else {
             // A build without reports only has to answer.
-            None if build.has_reports || self.is_alarmed => return Health::Impaired,
-            None => return Health::Healthy,
+            return if build.has_reports || self.is_alarmed { Health::Impaired } else { Health::Healthy };
         };
+
         let is_corrupt = self.is_alarmed || !report.corruption.is_empty();
         // A corrupt member announces each request for the turn. If that counted, two of them could block each other
         // forever.
         if report.is_leaving && (report.is_stopping || !is_corrupt) {
             return Health::Leaving;
         }
+
         let is_writing = !report.is_wal_blocked && report.wal_wait_ms < WAL_WAIT_MS_MAX;
-        let has_log = report.serves_reads || report.committed >= committed.get();
-        match is_corrupt {
-            // A build without repair exits without a turn.
-            true if is_writing && has_log && build.has_repair => Health::Corrupt,
-            false if is_writing && report.serves_reads && !report.is_preparing_guard => Health::Healthy,
-            true | false => Health::Impaired,
+        if !is_writing {
+            return Health::Impaired;
         }
+
+        if is_corrupt {
+            let has_log = report.serves_reads || report.committed >= committed.get();
+            // A build without repair exits without a turn.
+            return if has_log && build.has_repair { Health::Corrupt } else { Health::Impaired };
+        }
+        if report.serves_reads && !report.is_preparing_guard { Health::Healthy } else { Health::Impaired }
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -179,8 +189,9 @@ impl Answer {
 }
 
 impl VoterSurvey {
-    /// The voter that takes over leadership, at each attempt. A corrupt leader could not send a Raft snapshot to a
-    /// member that is rebuilt, and only a leader that stays removes surplus members.
+    /// Returns a healthy voter that is not stopping, to which a leaving leader transfers leadership at each attempt. A
+    /// corrupt leader could not send a Raft snapshot to a member that is rebuilt, and only a leader that stays removes
+    /// surplus members.
     pub fn successor(&self) -> Option<MemberId> {
         self.others.iter().find(|voter| voter.health == Health::Healthy && !voter.is_stopping).map(|voter| voter.id)
     }
@@ -189,44 +200,63 @@ impl VoterSurvey {
         self.others.iter().filter(|voter| voter.health == health).count()
     }
 
+    /// Returns the size of a quorum of all voters, including the leaving member if it votes.
     fn quorum(&self) -> usize {
         quorum(self.others.len() + usize::from(self.is_voter))
     }
 
-    /// Checks that the voters that stay are a quorum.
+    /// Checks that the voters that stay are a quorum. Corrupt voters count only if the turn is held.
     fn check(&self, turn: Turn) -> Result<(), StayReason> {
         let healthy = self.count(Health::Healthy);
         if healthy + self.count(Health::Corrupt) < self.quorum() {
             let missing = self.others.iter().filter(|voter| voter.health != Health::Healthy);
             return Err(StayReason::Quorum(missing.map(|voter| voter.name.clone()).collect()));
         }
-        if healthy < self.quorum() && turn == Turn::NotHeld { Err(StayReason::TurnTaken) } else { Ok(()) }
-    }
 
-    /// Like [`VoterSurvey::check`], for a stop.
-    fn check_stop(&self, turn: Turn) -> Result<(), StayReason> {
-        let reachable = || self.others.iter().filter(|voter| voter.health != Health::Unreachable);
-        let is_down = reachable().all(|voter| voter.is_stopping) || reachable().count() + 1 < self.quorum();
-        match self.check(turn) {
-            Err(_) if !self.is_voter => Ok(()),
-            Err(_) if is_down => Err(StayReason::ClusterDown),
-            checked => checked,
+        let needs_corrupt_voters = healthy < self.quorum();
+        if needs_corrupt_voters && turn == Turn::NotHeld {
+            return Err(StayReason::TurnTaken);
         }
+        Ok(())
+    }
+
+    /// Checks that the quorum survives a stop of the member. A learner may always stop. The error is
+    /// [`StayReason::ClusterDown`] if staying would not save the quorum.
+    fn check_stop(&self, turn: Turn) -> Result<(), StayReason> {
+        if !self.is_voter {
+            return Ok(());
+        }
+        let Err(stay_reason) = self.check(turn) else { return Ok(()) };
+
+        let mut reachable = self.others.iter().filter(|voter| voter.health != Health::Unreachable);
+        // The leaving member is reachable too.
+        let has_quorum = reachable.clone().count() + 1 >= self.quorum();
+        let are_all_stopping = reachable.all(|voter| voter.is_stopping);
+        if are_all_stopping || !has_quorum { Err(StayReason::ClusterDown) } else { Err(stay_reason) }
     }
 }
 
-/// Keeps a member whose rebuild would only wait for disk space. It serves more by staying.
-pub fn check_room(shortage: Option<Shortage>) -> Result<(), StayReason> {
-    shortage.map_or(Ok(()), |Shortage { dir, needed_bytes, .. }| Err(StayReason::NoRoom { dir, needed_bytes }))
+/// Refuses the exit of a member whose rebuild would only wait for disk space. The member serves more by staying.
+pub fn check_disk_space(shortage: Option<Shortage>) -> Result<(), StayReason> {
+    match shortage {
+        Some(Shortage { dir, needed_bytes, .. }) => Err(StayReason::NoDiskSpace { dir, needed_bytes }),
+        None => Ok(()),
+    }
 }
 
-/// Decides whether to announce the exit.
+/// Decides whether the member may announce its exit. Returns how it then gets the turn, or why it stays.
 pub fn begin(purpose: Purpose, survey: &VoterSurvey) -> Result<TurnSource, StayReason> {
     match purpose {
-        Purpose::Stop if survey.check_stop(Turn::NotHeld).is_ok() => Ok(TurnSource::Unneeded),
-        Purpose::Stop => survey.check_stop(Turn::Held).map(|()| TurnSource::Own),
+        Purpose::Stop => {
+            if survey.check_stop(Turn::NotHeld).is_ok() {
+                return Ok(TurnSource::Unneeded);
+            }
+            survey.check_stop(Turn::Held)?;
+            Ok(TurnSource::Own)
+        }
         Purpose::Rebuild => {
             let healthy = survey.others.iter().filter(|voter| voter.health == Health::Healthy);
+            // A voter that is not stopping comes first.
             let voter = healthy.min_by_key(|voter| voter.is_stopping).ok_or(StayReason::NoHealthyVoter)?;
             Ok(TurnSource::Voter(voter.id))
         }
@@ -251,19 +281,25 @@ pub fn grant(survey: &VoterSurvey, turn: Turn) -> Result<(), StayReason> {
     if survey.count(Health::Healthy) == 0 { Err(StayReason::NoHealthyVoter) } else { Ok(()) }
 }
 
-/// The attempts of a member that was told to stop.
+/// Remembers when the quorum last needed a member that is trying to stop.
 #[derive(Default)]
 pub struct StopWait {
     needed_at_ms: Option<u64>,
 }
 
 impl StopWait {
-    /// Takes the reason why an attempt has failed. Returns whether the member exits all the same.
+    /// Takes the reason why an attempt to stop has failed, and returns whether the member exits all the same. It does
+    /// if the cluster seems to be down, unless the quorum has needed the member lately.
     pub fn gives_way(&mut self, stay_reason: &StayReason, now_ms: u64) -> bool {
-        if matches!(stay_reason, StayReason::ClusterDown | StayReason::Unconnected) {
-            return self.needed_at_ms.is_none_or(|needed| now_ms.saturating_sub(needed) >= DOWN_MS_MIN);
+        let seems_down = matches!(stay_reason, StayReason::ClusterDown | StayReason::Unconnected);
+        if !seems_down {
+            self.needed_at_ms = Some(now_ms);
+            return false;
         }
-        self.needed_at_ms = Some(now_ms);
-        false
+
+        match self.needed_at_ms {
+            Some(needed_at_ms) => now_ms.saturating_sub(needed_at_ms) >= DOWN_MS_MIN,
+            None => true,
+        }
     }
 }

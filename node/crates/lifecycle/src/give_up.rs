@@ -42,14 +42,16 @@ pub struct BlockedEntry {
     attempts: u32,
 }
 
+/// The state of this member's promise not to apply the entry unless another member has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Promise {
     None,
-    /// It may or may not be on disk. The member keeps it, and does not tell it.
+    /// The promise may or may not be on disk. The member keeps it, but does not report it to the others.
     Uncertain,
     Durable,
 }
 
+/// What has happened to a blocked entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// Apply has tried the entry in vain, or has stopped before it for the promise.
@@ -63,6 +65,7 @@ pub enum Event {
     Stayed,
 }
 
+/// The result of asking the other members about an entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Peers {
     /// The cluster has no other member.
@@ -73,6 +76,7 @@ pub enum Peers {
     Asked(Vec<PeerProgress>),
 }
 
+/// How far one other member has come with an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerProgress {
     Unreachable,
@@ -87,6 +91,7 @@ pub enum WriteFailure {
     Other,
 }
 
+/// What the apply thread does next about a blocked entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Pause, and then ask the others how far they have come.
@@ -125,12 +130,12 @@ impl BlockedEntry {
         }
     }
 
-    /// An entry that an earlier process has given up.
+    /// Returns the state for an entry that an earlier process has given up.
     pub fn given_up(now_ms: u64) -> Self {
         Self { promise: Promise::Durable, ..Self::new(now_ms) }
     }
 
-    /// The answer to other members.
+    /// Returns the state that this member reports to the others. Only a durable promise counts as given up.
     pub fn state(&self) -> EntryState {
         match self.promise {
             Promise::None | Promise::Uncertain => EntryState::Waiting,
@@ -138,6 +143,7 @@ impl BlockedEntry {
         }
     }
 
+    /// Takes an event, and returns what the apply thread does next.
     pub fn handle(&mut self, event: Event, now_ms: u64) -> Action {
         match event {
             Event::Failed(fault) => {
@@ -146,7 +152,7 @@ impl BlockedEntry {
             }
             Event::Answered(peers) => self.decide(&peers, now_ms),
             Event::Promised(Ok(())) => {
-                assert!(self.promise == Promise::Uncertain, "a promise was written unasked");
+                assert!(self.promise == Promise::Uncertain, "a promise was written without an Action::Promise");
                 self.promise = Promise::Durable;
                 Action::Ask
             }
@@ -162,61 +168,70 @@ impl BlockedEntry {
         }
     }
 
+    /// Chooses the next action from the other members' answers, by the table in the module comment.
     fn decide(&mut self, peers: &Peers, now_ms: u64) -> Action {
         let progress = match peers {
             Peers::None => ClusterProgress::AllGaveUp,
             Peers::Unconnected => ClusterProgress::Unknown,
             Peers::Asked(peers) => cluster_progress(peers, self.state()),
         };
-        let attempts = if self.progress == progress { self.attempts.saturating_add(1) } else { 0 };
-        (self.progress, self.attempts) = (progress, attempts);
+        if progress == self.progress {
+            self.attempts = self.attempts.saturating_add(1);
+        } else {
+            self.progress = progress;
+            self.attempts = 0;
+        }
+
         let is_lasting = self.fault.is_lasting(now_ms.saturating_sub(self.blocked_at_ms));
-        match (progress, self.promise) {
-            (ClusterProgress::Refused, _) | (ClusterProgress::AllGaveUp, Promise::Durable) => Action::Refuse,
-            (ClusterProgress::AllWait | ClusterProgress::AllGaveUp, Promise::None | Promise::Uncertain)
-                if is_lasting && attempts >= ATTEMPTS_TO_GIVE_UP =>
-            {
+        let may_give_up = self.promise != Promise::Durable && is_lasting && self.attempts >= ATTEMPTS_TO_GIVE_UP;
+        let needs_rebuild = is_lasting && self.attempts >= ATTEMPTS_TO_REBUILD;
+
+        match progress {
+            ClusterProgress::Refused => Action::Refuse,
+            ClusterProgress::AllGaveUp if self.promise == Promise::Durable => Action::Refuse,
+            ClusterProgress::AllWait | ClusterProgress::AllGaveUp if may_give_up => {
+                // A lone member has nobody to make a promise to.
                 if *peers == Peers::None {
                     return Action::Refuse;
                 }
                 self.promise = Promise::Uncertain;
                 Action::Promise
             }
-            (ClusterProgress::Applied, Promise::Uncertain | Promise::Durable) => {
+            // Another member has applied the entry, which ends the promise.
+            ClusterProgress::Applied if self.promise != Promise::None => {
                 self.promise = Promise::Uncertain;
                 Action::Withdraw
             }
-            (ClusterProgress::Applied, Promise::None) if is_lasting && attempts >= ATTEMPTS_TO_REBUILD => {
-                Action::Rebuild
-            }
-            (
-                ClusterProgress::Unknown
-                | ClusterProgress::Applied
-                | ClusterProgress::AllWait
-                | ClusterProgress::AllGaveUp,
-                _,
-            ) => self.wait(),
+            ClusterProgress::Applied if needs_rebuild => Action::Rebuild,
+            ClusterProgress::Unknown
+            | ClusterProgress::Applied
+            | ClusterProgress::AllWait
+            | ClusterProgress::AllGaveUp => self.wait(),
         }
     }
 
+    /// Returns the action while nothing is decided. A member that has promised must not apply the entry, so it only
+    /// asks again.
     fn wait(&self) -> Action {
         if self.promise == Promise::None { Action::Repeat } else { Action::Ask }
     }
 }
 
-/// The answer of a member that has passed an entry. No later entry is refused before the asking member has passed this
-/// one too.
+/// Returns whether a member that has passed the entry at `index` has refused or applied it. The last refusal suffices,
+/// since no later entry is refused before the asking member has passed this one too.
 pub fn state_of_passed(index: Index, last_refused: Option<Index>) -> EntryState {
     if last_refused == Some(index) { EntryState::Refused } else { EntryState::Applied }
 }
 
+/// Sums up how far the other members have come with the entry. `own` is this member's state for it.
 fn cluster_progress(peers: &[PeerProgress], own: EntryState) -> ClusterProgress {
     let count = |state| peers.iter().filter(|peer| **peer == PeerProgress::At(state)).count();
     // A member gives up only among builds with repair. One that was rolled back since may have refused the entry.
-    let is_old_applied = own == EntryState::Waiting && peers.contains(&PeerProgress::OldBuild);
+    let has_old_build_applied = own == EntryState::Waiting && peers.contains(&PeerProgress::OldBuild);
+
     if count(EntryState::Refused) > 0 {
         ClusterProgress::Refused
-    } else if count(EntryState::Applied) > 0 || is_old_applied {
+    } else if count(EntryState::Applied) > 0 || has_old_build_applied {
         ClusterProgress::Applied
     } else if count(EntryState::GivenUp) == peers.len() {
         ClusterProgress::AllGaveUp

@@ -27,9 +27,9 @@ struct SlowPeer {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Slowness {
-    /// It was not connected, or lagged. It is asked once for each value.
+    /// The peer was not connected, or lagged. It is asked once for each value.
     Absent,
-    /// It did not answer. It is not asked.
+    /// The peer did not answer. It is not asked.
     Hanging,
 }
 
@@ -44,14 +44,15 @@ pub struct Fetch {
 /// Why a request has brought no good copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Miss {
-    /// The peer lacks the value, has a corrupt copy too, or runs a build without repair.
+    /// The peer does not have the value, has a corrupt copy too, or runs a build without repair.
     NoCopy,
-    /// It is not connected, or has not applied the revision yet.
+    /// The peer is not connected, or has not applied the revision yet.
     NotReady,
-    /// It has not answered in [`ANSWER_MS_MAX`].
+    /// The peer has not answered in [`ANSWER_MS_MAX`].
     Silence,
 }
 
+/// What a fetch does after a miss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Next {
     /// Ask again after [`POLL_MS`].
@@ -63,24 +64,32 @@ impl SlowPeers {
     /// Chooses the peers for one value: all other members that do not hang, learners too.
     pub fn fetches(&mut self, members: &[Member], own: MemberId, now_ms: u64) -> Vec<Fetch> {
         self.0.retain(|_, peer| peer.until_ms > now_ms);
-        let fetch = |member: &Member| match self.0.get(&member.id).map(|peer| peer.slowness) {
-            None => Some(Fetch { peer: member.id, polls_left: Some(POLLS_MAX) }),
-            Some(Slowness::Absent) => Some(Fetch { peer: member.id, polls_left: None }),
-            Some(Slowness::Hanging) => None,
-        };
-        members.iter().filter(|member| member.id != own).filter_map(fetch).collect()
+
+        let mut fetches = Vec::new();
+        for member in members.iter().filter(|member| member.id != own) {
+            let polls_left = match self.0.get(&member.id).map(|peer| peer.slowness) {
+                None => Some(POLLS_MAX),
+                Some(Slowness::Absent) => None,
+                Some(Slowness::Hanging) => continue,
+            };
+            fetches.push(Fetch { peer: member.id, polls_left });
+        }
+        fetches
     }
 
+    /// Decides after a miss whether the fetch asks its peer again. A peer that used up its polls, or did not answer,
+    /// counts as slow for the next few seconds.
     pub fn after(&mut self, fetch: &mut Fetch, miss: Miss, now_ms: u64) -> Next {
         let slowness = match (miss, &mut fetch.polls_left) {
             (Miss::NoCopy, _) | (Miss::NotReady, None) => return Next::Stop,
-            (Miss::NotReady, Some(left)) if *left > 1 => {
-                *left -= 1;
+            (Miss::NotReady, Some(polls_left)) if *polls_left > 1 => {
+                *polls_left -= 1;
                 return Next::Poll;
             }
             (Miss::NotReady, Some(_)) => Slowness::Absent,
             (Miss::Silence, _) => Slowness::Hanging,
         };
+
         self.0.insert(fetch.peer, SlowPeer { slowness, until_ms: now_ms + BACKOFF_MS });
         Next::Stop
     }

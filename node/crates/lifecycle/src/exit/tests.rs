@@ -1,4 +1,4 @@
-//! The test of a voter, single decisions, and members that leave at the same time in every order.
+//! The health of a voter, single decisions, and members that leave at the same time in every order.
 
 use rand::prelude::*;
 
@@ -13,7 +13,7 @@ fn answer(change: impl FnOnce(&mut MemberReport)) -> Answer {
     Answer { is_reachable: true, build: Some(build), report: Some(report), is_alarmed: false }
 }
 
-/// The other voters by the first letter of their health. A capital one was told to stop.
+/// The other voters by the first letter of their health. A capital one is stopping.
 fn survey(letters: &str) -> VoterSurvey {
     let voter = |(id, letter): (u64, char)| {
         let health = match letter.to_ascii_lowercase() {
@@ -121,7 +121,7 @@ struct Leaver {
     stage: Stage,
 }
 
-fn census_for(own: usize, all: &[Leaver]) -> VoterSurvey {
+fn survey_for(own: usize, all: &[Leaver]) -> VoterSurvey {
     let voter = |(id, other): (usize, &Leaver)| {
         let mut answer = answer(|report| {
             report.is_leaving = other.stage != Stage::Serving;
@@ -146,7 +146,7 @@ fn members_that_leave_at_once_keep_the_quorum_and_one_gets_to_go() {
         for _ in 0..500 {
             // The first member stays healthy.
             let own = random.random_range(1..count);
-            let (survey, purpose) = (census_for(own, &all), all[own].purpose);
+            let (survey, purpose) = (survey_for(own, &all), all[own].purpose);
             // The turn outlasts the attempt of its holder.
             holder.take_if(|id: &mut usize| matches!(all[*id].stage, Stage::Serving | Stage::Gone) && random.random());
             let mut take_turn = || if *holder.get_or_insert(own) == own { Turn::Held } else { Turn::NotHeld };

@@ -76,7 +76,7 @@ fn a_failed_flush_ends_the_process() {
 }
 
 #[test]
-fn a_promise_that_may_be_on_a_full_disk_is_kept_and_not_told() {
+fn a_promise_that_may_be_on_a_full_disk_is_kept_and_not_reported() {
     let mut entry = promising();
     assert_eq!((entry.handle(Event::Promised(Err(WriteFailure::NoSpace)), 0), entry.state()), (Action::Ask, Waiting));
     for (peer, action) in [(At(Waiting), Action::Promise), (Unreachable, Action::Ask), (At(Applied), Action::Withdraw)]

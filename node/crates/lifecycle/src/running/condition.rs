@@ -1,4 +1,6 @@
 //! The corruption and the departure of this member, as its report, its probes and its peers get to see them.
+//!
+//! An *announcement* says that this member may exit at any time. See [`crate::exit`].
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -12,10 +14,11 @@ use parking_lot::Mutex;
 /// The most corrupt values that the status names, and the most characters of each key. The log names all.
 const NAMED_VALUES_MAX: usize = 100;
 const NAMED_KEY_CHARS_MAX: usize = 256;
-/// The most that it names before a repair has failed. Until then nobody has to act on a key.
+/// The most values that the status names before a repair has failed. Until then nobody has to act on a key.
 const EXAMPLE_VALUES_MAX: usize = 3;
 pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";
 
+/// What this member knows about its own corruption, and whether it is about to exit.
 #[derive(Default)]
 pub struct Condition {
     // A lock, since the scrub, apply and auto-join threads write, and every I/O worker may read. It is held only for a
@@ -35,7 +38,7 @@ struct Corruption {
     blocked: Option<BlockedApply>,
     /// Whether the member wants a rebuild because of the alarm.
     is_alarmed: bool,
-    /// Why it does not exit for a rebuild.
+    /// Why the member does not exit for a rebuild.
     wait_report: Option<String>,
 }
 
@@ -47,55 +50,49 @@ pub(super) struct BlockedApply {
     pub(super) state: EntryState,
 }
 
-/// Tells the others not to count on this member, until it is dropped.
+/// An announced exit. The other members do not count on this one until the announcement is dropped.
 pub(super) struct Announcement<'a>(&'a Condition);
 
 impl Condition {
-    /// The known corruption, with the names of keys. Empty if there is none.
+    /// Describes the known corruption, with the names of keys. The text is empty if there is no corruption.
     pub fn corruption(&self) -> String {
         let corruption = self.corruption.lock();
         let mut texts = corruption.texts();
-        texts.extend(
-            corruption.wait_report.iter().map(|wait_report| format!("it waits to exit for a rebuild: {wait_report}")),
-        );
+        if let Some(wait_report) = &corruption.wait_report {
+            texts.push(format!("the member waits to exit for a rebuild: {wait_report}"));
+        }
         texts.join("; ")
     }
 
-    /// Whether requests may fail for corruption.
+    /// Returns whether corruption has outlasted a repair, so that requests may fail.
     pub fn is_unrepaired(&self) -> bool {
         self.is_unrepaired.load(Ordering::Acquire)
     }
 
-    /// Whether a member with `--auto-join` was told to stop.
+    /// Returns whether this member, which has `--auto-join`, has received a signal to stop.
     pub fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst)
     }
 
-    /// Whether the member may exit at any moment.
+    /// Returns whether this member has announced an exit, and so may exit at any time.
     pub fn is_leaving(&self) -> bool {
         self.announcements.load(Ordering::SeqCst) > 0
     }
 
-    /// Whether the report must deny that the member serves. Older builds overlook an announcement when they give a
-    /// corrupt member its turn, and would count on this one.
+    /// Returns whether the report must deny that the member serves. Older builds overlook an announcement when they
+    /// give a corrupt member its turn, and would count on this member.
     pub fn has_resigned(&self) -> bool {
         self.is_stopping() && self.is_leaving()
     }
 
     /// Publishes the scrub's findings to the status, the readiness probe and the metrics.
     pub(super) fn set_findings(&self, findings: &Findings) {
-        let name = |value: &CorruptValue| {
-            format!("\"{:.NAMED_KEY_CHARS_MAX$}\" at revision {}", key_text(value), value.revision)
-        };
-        let names_max = if findings.repair_failure.is_some() { NAMED_VALUES_MAX } else { EXAMPLE_VALUES_MAX };
-        let mut names: Vec<String> = findings.values.iter().take(names_max).map(name).collect();
-        if findings.values.len() > names.len() {
-            names.push(format!("and {} more, which its log names", findings.values.len() - names.len()));
-        }
-        let values = (!names.is_empty()).then(|| format!("damaged values of the keys {}", names.join(", ")));
-        let texts: Vec<String> = findings.table.iter().cloned().chain(values).collect();
-        self.is_unrepaired.store(findings.table.is_some() || findings.repair_failure.is_some(), Ordering::Release);
-        self.update(|corruption| corruption.findings = texts.join("; "));
+        let is_unrepaired = findings.table.is_some() || findings.repair_failure.is_some();
+        self.is_unrepaired.store(is_unrepaired, Ordering::Release);
+
+        let text = describe_findings(findings);
+        self.update(|corruption| corruption.findings = text);
+
         #[expect(
             clippy::cast_precision_loss,
             reason = "a gauge is a float; the store lists far fewer than 2^53 values"
@@ -103,14 +100,20 @@ impl Condition {
         metrics::get().repairs().corrupt_values.set(findings.values.len() as f64);
     }
 
+    /// Publishes the Raft entry at which apply waits. `None` means that apply no longer waits.
     pub(super) fn set_blocked(&self, blocked_apply: Option<BlockedApply>) {
         self.update(|corruption| corruption.blocked = blocked_apply);
     }
 
+    /// Returns the state of the Raft entry at `index`, or `None` if apply does not wait at that entry.
     pub(super) fn state_of_blocked(&self, index: Index) -> Option<EntryState> {
-        self.corruption.lock().blocked.as_ref().filter(|entry| entry.index == index).map(|entry| entry.state)
+        match &self.corruption.lock().blocked {
+            Some(blocked) if blocked.index == index => Some(blocked.state),
+            Some(_) | None => None,
+        }
     }
 
+    /// Records that the CORRUPT alarm names this member. It does not propose an alarm.
     pub(super) fn raise_alarm(&self) {
         self.update(|corruption| corruption.is_alarmed = true);
     }
@@ -119,20 +122,23 @@ impl Condition {
         self.update(|corruption| corruption.is_alarmed = false);
     }
 
-    /// Records why the member does not exit for a rebuild. Returns whether that is news.
+    /// Records why the member does not exit for a rebuild. Returns whether the reason differs from the previous one.
     pub(super) fn set_wait_report(&self, wait_report: &str) -> bool {
-        self.corruption.lock().wait_report.replace(wait_report.to_owned()).is_none_or(|last| last != wait_report)
+        let previous = self.corruption.lock().wait_report.replace(wait_report.to_owned());
+        previous.as_deref() != Some(wait_report)
     }
 
     pub(super) fn set_stopping(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
     }
 
+    /// Announces to the other members that this one may exit, until the result is dropped.
     pub(super) fn announce_exit(&self) -> Announcement<'_> {
         self.announcements.fetch_add(1, Ordering::SeqCst);
         Announcement(self)
     }
 
+    /// Changes the known corruption. If no corruption is left, the member also stops waiting for a rebuild.
     fn update(&self, change: impl FnOnce(&mut Corruption)) {
         let mut corruption = self.corruption.lock();
         change(&mut corruption);
@@ -143,14 +149,45 @@ impl Condition {
 }
 
 impl Corruption {
+    /// Returns one text for each kind of corruption that is known: a blocked apply, the scrub's findings, the alarm.
     fn texts(&self) -> Vec<String> {
-        let blocked = |BlockedApply { index, cause, .. }: &BlockedApply| {
-            format!("it applies no write from Raft entry {index} on: {cause}")
-        };
-        let findings = Some(self.findings.clone()).filter(|findings| !findings.is_empty());
-        let alarm = self.is_alarmed.then(|| ALARM_TEXT.to_owned());
-        self.blocked.iter().map(blocked).chain(findings).chain(alarm).collect()
+        let mut texts = Vec::new();
+        if let Some(BlockedApply { index, cause, .. }) = &self.blocked {
+            texts.push(format!("the member applies no writes, since it can't apply Raft entry {index}: {cause}"));
+        }
+        if !self.findings.is_empty() {
+            texts.push(self.findings.clone());
+        }
+        if self.is_alarmed {
+            texts.push(ALARM_TEXT.to_owned());
+        }
+        texts
     }
+}
+
+/// Describes the scrub's findings for `kuorum status`. The text is empty if the scrub found nothing.
+fn describe_findings(findings: &Findings) -> String {
+    let mut texts = Vec::new();
+    if let Some(table) = &findings.table {
+        texts.push(table.clone());
+    }
+    if !findings.values.is_empty() {
+        let names_max = if findings.repair_failure.is_some() { NAMED_VALUES_MAX } else { EXAMPLE_VALUES_MAX };
+        texts.push(format!("corrupt values of the keys {}", list_keys(&findings.values, names_max)));
+    }
+    texts.join("; ")
+}
+
+/// Lists the keys and revisions of the first `names_max` values, and counts the rest.
+fn list_keys(values: &[CorruptValue], names_max: usize) -> String {
+    let mut names = Vec::new();
+    for value in values.iter().take(names_max) {
+        names.push(format!("\"{:.NAMED_KEY_CHARS_MAX$}\" at revision {}", key_text(value), value.revision));
+    }
+    if values.len() > names_max {
+        names.push(format!("and {} more, which its log names", values.len() - names_max));
+    }
+    names.join(", ")
 }
 
 impl Announcement<'_> {

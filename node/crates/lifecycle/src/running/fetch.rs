@@ -20,7 +20,8 @@ use crate::repair::{ANSWER_MS_MAX, Fetch, Miss, Next, POLL_MS};
 
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_millis(ANSWER_MS_MAX);
 
-/// Asks the other members for all values concurrently. Returns one result for each.
+/// Asks the other members for all values concurrently. Returns one result for each value, which is `None` if no member
+/// gave a good copy.
 pub fn fetch(node: &Arc<LocalNode>, values: &[CorruptValue]) -> Vec<Option<Bytes>> {
     let wanted = values.to_vec();
     let copies =
@@ -28,15 +29,19 @@ pub fn fetch(node: &Arc<LocalNode>, values: &[CorruptValue]) -> Vec<Option<Bytes
     copies.unwrap_or_else(|| vec![None; values.len()])
 }
 
-/// Whether a connected member runs a build that serves no values. Only a rebuild gets its copies.
+/// Returns whether a connected member runs a build that serves no values. Only a rebuild gets that member's copies.
 pub(super) fn has_peer_without_repair(node: &Arc<LocalNode>) -> bool {
     let answers = node.run(|session| async move {
         let ask = |member: Member| timeout(ANSWER_TIMEOUT, session.calls.has_repair(member.id));
         join_all(session.node.others().into_iter().map(ask)).await
     });
-    answers.into_iter().flatten().any(|answer| matches!(answer, Ok(Ok(false))))
+
+    let Some(answers) = answers else { return false };
+    // A timeout or an error says nothing about the member's build.
+    answers.iter().any(|has_repair| matches!(has_repair, Ok(Ok(false))))
 }
 
+/// Asks the peers for one value at the same time. Returns the first good copy, or `None` if no peer has one.
 async fn first_copy(session: &Session, corrupt: &CorruptValue) -> Option<Bytes> {
     let node = &session.node;
     let fetches = node.slow_peers.lock().fetches(&node.handles.members.list(), node.id(), node.now_ms());
@@ -49,6 +54,7 @@ async fn first_copy(session: &Session, corrupt: &CorruptValue) -> Option<Bytes> 
     None
 }
 
+/// Asks one peer for a value, and repeats that while the peer is not ready. Returns `None` if it gets no good copy.
 async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &CorruptValue) -> Option<Bytes> {
     loop {
         let miss = match request(session, fetch.peer, corrupt).await {
@@ -63,26 +69,38 @@ async fn fetch_from(session: &Session, mut fetch: Fetch, corrupt: &CorruptValue)
     }
 }
 
+/// Sends one request for a value to a peer. Returns the copy if it matches the corrupt value's checksum.
 async fn request(session: &Session, peer: MemberId, corrupt: &CorruptValue) -> Result<Bytes, Miss> {
     let request = ValueRequest { key: corrupt.key.clone(), revision: corrupt.revision, sub_revision: corrupt.sub };
-    match timeout(ANSWER_TIMEOUT, session.ask::<ValueResponse>(peer, RepairRequest::Value(request))).await {
-        Ok(Ok(Some(response))) if response.is_behind => Err(Miss::NotReady),
-        Ok(Ok(response)) => {
-            response.and_then(|response| response.value).filter(|copy| corrupt.matches(copy)).ok_or(Miss::NoCopy)
-        }
-        Ok(Err(_)) => Err(Miss::NotReady),
-        Err(_) => Err(Miss::Silence),
+    let answer = timeout(ANSWER_TIMEOUT, session.ask::<ValueResponse>(peer, RepairRequest::Value(request))).await;
+    let response = match answer {
+        Ok(Ok(Some(response))) => response,
+        // The peer's build serves no values.
+        Ok(Ok(None)) => return Err(Miss::NoCopy),
+        Ok(Err(_)) => return Err(Miss::NotReady),
+        Err(_) => return Err(Miss::Silence),
+    };
+
+    if response.is_behind {
+        return Err(Miss::NotReady);
+    }
+    match response.value {
+        Some(copy) if corrupt.matches(&copy) => Ok(copy),
+        Some(_) | None => Err(Miss::NoCopy),
     }
 }
 
-/// Answers a peer's request for a value.
+/// Answers a peer's request for a value. The response has no value if this member is behind, or can't read it either.
 pub async fn serve(node: &LocalNode, request: &ValueRequest) -> Result<ValueResponse, Refusal> {
-    let (store, ValueRequest { key, revision, sub_revision }) = (node.handles.store.get(), request.clone());
+    let store = node.handles.store.get();
+    let ValueRequest { key, revision, sub_revision } = request.clone();
     if store.revision().0 < revision {
         return Ok(ValueResponse { value: None, is_behind: true });
     }
-    // Not in a pool for reads, whose threads may all wait for this peer. The store notes its own corruption for the
-    // scrub thread.
+
+    // This must not run in a pool for reads, whose threads may all wait for this peer. A read error can be dropped,
+    // since the store notes its own corruption for the scrub thread.
     let read = tokio::task::spawn_blocking(move || store.stored_value(&key, revision, sub_revision).ok().flatten());
-    Ok(ValueResponse { value: read.await.map_err(|_| Refusal::Stopped)?, is_behind: false })
+    let value = read.await.map_err(|_| Refusal::Stopped)?;
+    Ok(ValueResponse { value, is_behind: false })
 }

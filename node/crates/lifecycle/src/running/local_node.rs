@@ -34,8 +34,8 @@ pub trait PeerCalls: Send + Sync {
     /// Asks all members for their reports, this one too.
     fn reports(&self) -> BoxFuture<'_, Vec<MemberAnswer>>;
 
-    /// Whether a connected member's build knows the [`RepairRequest`]s. It is asked each time, since it may have been
-    /// rolled back.
+    /// Returns whether a connected member's build knows the [`RepairRequest`]s. The member is asked each time, since it
+    /// may have been rolled back.
     fn has_repair(&self, member: MemberId) -> BoxFuture<'_, Result<bool, Refusal>>;
 
     /// Sends a request to a member that has repair, and returns the encoded response.
@@ -45,12 +45,14 @@ pub trait PeerCalls: Send + Sync {
     fn promote(&self, learner: MemberId) -> BoxFuture<'_, Result<(), Refusal>>;
 }
 
+/// A request that a corrupt member sends to a peer.
 pub enum RepairRequest {
     Value(ValueRequest),
     Entry(EntryRequest),
     Turn(TurnRequest),
 }
 
+/// One member's answer to [`PeerCalls::reports`].
 pub struct MemberAnswer {
     pub member: Member,
     pub is_reachable: bool,
@@ -95,8 +97,12 @@ pub(super) struct Session {
 
 impl LocalNode {
     pub fn new(handles: Handles) -> Arc<Self> {
-        let (condition, slow_peers, worker) = Default::default();
-        Arc::new(Self { handles, condition, slow_peers, worker })
+        Arc::new(Self {
+            handles,
+            condition: Condition::default(),
+            slow_peers: Mutex::default(),
+            worker: OnceLock::new(),
+        })
     }
 
     /// Makes the calling I/O worker the one that calls the peers.
@@ -104,18 +110,24 @@ impl LocalNode {
         self.worker.get_or_init(|| Worker { runtime: Handle::current(), calls });
     }
 
-    /// `None` while the member does not serve its peers.
+    /// Returns a session for calls to the peers, or `None` while the member does not serve its peers.
     pub(super) fn session(self: &Arc<Self>) -> Option<Session> {
-        Some(Session { node: Arc::clone(self), calls: self.worker.get()?.calls.upgrade()? })
+        let calls = self.worker.get()?.calls.upgrade()?;
+        Some(Session { node: Arc::clone(self), calls })
     }
 
-    /// Runs calls on the I/O worker, and waits for them. `None` on an I/O worker, and while the member does not serve
-    /// its peers.
+    /// Runs calls to the peers on the I/O worker, and blocks until they end. Returns `None` if the caller is an I/O
+    /// worker itself, or if the member does not serve its peers.
     pub(super) fn run<F>(self: &Arc<Self>, calls: impl FnOnce(Session) -> F) -> Option<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let worker = self.worker.get().filter(|_| !io_worker::is_current())?;
+        let worker = self.worker.get()?;
+        // An I/O worker must never block.
+        if io_worker::is_current() {
+            return None;
+        }
+
         let (sender, output) = crossbeam_channel::bounded(1);
         let calls = calls(self.session()?);
         // A worker that stops drops the task, and the sender with it.
@@ -123,32 +135,37 @@ impl LocalNode {
         output.recv().ok()
     }
 
-    /// Like [`LocalNode::run`], for a task of another runtime.
+    /// Runs calls to the peers on the I/O worker, for a task of another runtime. Returns `None` if the member does not
+    /// serve its peers.
     pub(super) async fn run_async<F>(self: &Arc<Self>, calls: impl FnOnce(Session) -> F) -> Option<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        self.worker.get()?.runtime.spawn(calls(self.session()?)).await.ok()
+        let worker = self.worker.get()?;
+        let calls = calls(self.session()?);
+        worker.runtime.spawn(calls).await.ok()
     }
 
     pub(super) fn id(&self) -> MemberId {
         self.handles.identity.member_id
     }
 
-    /// All other members, learners too.
+    /// Returns all other members, learners too.
     pub(super) fn others(&self) -> Vec<Member> {
         let mut members = self.handles.members.list();
         members.retain(|member| member.id != self.id());
         members
     }
 
+    /// Returns the monotonic time since this process started.
     pub(super) fn now_ms(&self) -> u64 {
         now_ms(self.handles.started)
     }
 }
 
 impl Session {
-    /// Sends a request to a peer. `None` if its build does not know it.
+    /// Sends a request to a peer, and decodes the response. Returns `None` if the peer's build does not know the
+    /// request.
     pub(super) async fn ask<A: Message + Default>(
         &self,
         member: MemberId,

@@ -1,5 +1,7 @@
 //! A running member with `--auto-join`: it gets itself promoted, removes surplus members, and stops only when it can be
 //! spared.
+//!
+//! A *surplus* member is one that the file of `--desired-members` does not list. A standby is never surplus.
 
 pub mod surplus;
 
@@ -55,11 +57,17 @@ impl fmt::Display for DesiredError {
         match self {
             Self::File { path, reason } => write!(f, "--desired-members {}: {reason}", path.display()),
             Self::Unlisted { path, urls } => {
-                write!(f, "{} does not list {}: list them, or stop them", path.display(), urls.join(", "))
+                write!(
+                    f,
+                    "{} does not list the running members at {}: list them, or stop them",
+                    path.display(),
+                    urls.join(", ")
+                )
             }
             Self::Spared { path, urls } => write!(
                 f,
-                "{} does not list {}, but may be out of date: a learner is removed only after {} minutes",
+                "{} does not list the learners at {}; the file may be out of date, so a learner is removed only after \
+                 {} minutes",
                 path.display(),
                 urls.join(", "),
                 LEARNER_GRACE_MS / 60_000
@@ -71,24 +79,30 @@ impl fmt::Display for DesiredError {
 
 impl std::error::Error for DesiredError {}
 
-/// Starts the thread, which runs until the process ends.
+/// Starts the auto-join thread, which runs until this member is removed.
 pub fn start(options: &Options, node: &Arc<LocalNode>) -> std::io::Result<()> {
-    let (options, node) = (options.clone(), Arc::clone(node));
-    let run = move || {
-        let (mut log, mut learners) = (WaitLog::default(), UnlistedLearners::default());
-        while !node.handles.members.was_removed(node.id()) {
-            follow_alarm(&node);
-            reconcile(&node, &options, &mut learners, &mut log);
-            std::thread::sleep(TICK);
-        }
-    };
-    std::thread::Builder::new().name("auto-join".into()).spawn(run).map(drop)
+    let options = options.clone();
+    let node = Arc::clone(node);
+    std::thread::Builder::new().name("auto-join".into()).spawn(move || run(&node, &options))?;
+    Ok(())
+}
+
+fn run(node: &Arc<LocalNode>, options: &Options) {
+    let mut log = WaitLog::default();
+    let mut learners = UnlistedLearners::default();
+    while !node.handles.members.was_removed(node.id()) {
+        follow_alarm(node);
+        reconcile(node, options, &mut learners, &mut log);
+        std::thread::sleep(TICK);
+    }
 }
 
 /// Exits for a rebuild if the alarm CORRUPT names only this member. With several alarms, an operator must decide who is
 /// right.
 fn follow_alarm(node: &Arc<LocalNode>) {
-    if matches!(&node.handles.alarms.list(AlarmType::Corrupt.into())[..], [only] if only.member_id == node.id().0) {
+    let alarms = node.handles.alarms.list(AlarmType::Corrupt.into());
+    let names_only_this_member = alarms.len() == 1 && alarms[0].member_id == node.id().0;
+    if names_only_this_member {
         node.condition.raise_alarm();
         exit_for_rebuild(node, ALARM_TEXT);
     } else {
@@ -96,69 +110,94 @@ fn follow_alarm(node: &Arc<LocalNode>) {
     }
 }
 
+/// Takes one step towards the desired members: a learner asks for its promotion, and the leader removes a surplus
+/// member.
 fn reconcile(node: &Arc<LocalNode>, options: &Options, learners: &mut UnlistedLearners, log: &mut WaitLog) {
-    let (members, raft) = (&node.handles.members, node.handles.consensus.status());
-    let wants_vote = |own: Member| own.is_learner && own.has_started() && !options.is_standby;
-    if raft.leader.is_some() && members.get(node.id()).is_some_and(wants_vote) {
+    let raft = node.handles.consensus.status();
+    let own = node.handles.members.get(node.id());
+    let wants_promotion = !options.is_standby && own.is_some_and(|own| own.is_learner && own.has_started());
+
+    if wants_promotion && raft.leader.is_some() {
         match node.run(promote_self).unwrap_or(Err(Refusal::Stopped)) {
             Ok(()) => info!("auto-join: this member has caught up, and is a voter now"),
             Err(refusal) => log.say("auto-join: this member is not promoted yet", refusal.to_string()),
         }
-    } else if let Some(path) = options.desired_members.as_deref().filter(|_| raft.is_leader)
+        return;
+    }
+
+    if raft.is_leader
+        && let Some(path) = &options.desired_members
         && let Err(error) = remove_surplus(node, path, learners)
     {
-        log.say("auto-join: the members are not the desired ones", error.to_string());
+        log.say("auto-join: the cluster's members do not match --desired-members", error.to_string());
     }
 }
 
 /// Has the leader promote this member, if it has caught up. Apply checks that it has prepared the plugins.
 async fn promote_self(Session { node, calls }: Session) -> Result<(), Refusal> {
-    // The leader is content with 90% of all entries ever written.
-    timeout(READ_TIMEOUT, node.handles.consensus.read_index()).await.map_err(|_| Refusal::LearnerNotReady)??;
+    // The leader is content with 90% of all entries ever written. A linearizable read proves that none is missing.
+    let Ok(read) = timeout(READ_TIMEOUT, node.handles.consensus.read_index()).await else {
+        return Err(Refusal::LearnerNotReady);
+    };
+    read?;
+
     calls.promote(node.id()).await
 }
 
-/// Reads the file of `--desired-members`.
+/// Reads the names and peer URLs in the file of `--desired-members`. A file without members is an error.
 pub fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>, DesiredError> {
     let failure = |reason: String| DesiredError::File { path: path.to_owned(), reason };
     let text = named::read_text(path).map_err(|error| failure(error.to_string()))?;
     let members = kuorum_config::member_list(&text).map_err(|error| failure(error.to_string()))?;
     if members.is_empty() {
-        return Err(failure("it lists no member: write NAME=PEER_URL for each".to_owned()));
+        return Err(failure("the file lists no member: write NAME=PEER_URL for each member".to_owned()));
     }
     Ok(members)
 }
 
-/// Whether the file of `--desired-members` lists the member with these flags. One that can't be read lists nobody.
+/// Returns whether the file of `--desired-members` lists this member, by its name or by a peer URL. A file that can't
+/// be read lists nobody.
 pub(crate) fn is_desired(config: &Config, options: &Options) -> bool {
-    let desired = options.desired_members.as_deref().and_then(|path| read_desired(path).ok()).unwrap_or_default();
-    let is_own = |url: &Url| config.cluster.advertise_peer_urls.contains(url);
-    desired.iter().any(|(name, urls)| *name == config.member.name || urls.iter().any(is_own))
+    let Some(path) = &options.desired_members else { return false };
+    let Ok(desired) = read_desired(path) else { return false };
+
+    let own_urls = &config.cluster.advertise_peer_urls;
+    desired.iter().any(|(name, urls)| *name == config.member.name || urls.iter().any(|url| own_urls.contains(url)))
 }
 
+/// Returns whether the desired members include `member`, by its name or by a peer URL.
+fn is_listed(member: &Member, desired: &[(String, Vec<Url>)]) -> bool {
+    let is_members_url = |url: &Url| member.peer_urls.iter().any(|text| text == url.text());
+    desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_members_url))
+}
+
+/// Removes at most one member that the file at `path` does not list, and that is down or stopping. The error says why
+/// no surplus member was removed.
 fn remove_surplus(node: &Arc<LocalNode>, path: &Path, learners: &mut UnlistedLearners) -> Result<(), DesiredError> {
     let desired = read_desired(path)?;
-    let is_desired = |member: &Member| {
-        let is_at = |url: &Url| member.peer_urls.iter().any(|own| own == url.text());
-        member.has_standby_flag || desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_at))
-    };
-    let surplus = Vec::from_iter(node.handles.members.list().into_iter().filter(|member| !is_desired(member)));
+    let mut surplus = node.handles.members.list();
+    surplus.retain(|member| !member.has_standby_flag && !is_listed(member, &desired));
     learners.observe(&surplus, node.handles.consensus.status().term, node.now_ms());
     if surplus.is_empty() {
         return Ok(());
     }
-    let (path, urls) = (path.to_owned(), surplus.iter().flat_map(|member| member.peer_urls.clone()).collect());
-    // The file may be that of another cluster.
+
+    let path = path.to_owned();
+    let urls = surplus.iter().flat_map(|member| member.peer_urls.clone()).collect();
+    // A file that does not list the leader may be that of another cluster.
     if surplus.iter().any(|member| member.id == node.id()) {
         return Err(DesiredError::Unlisted { path, urls });
     }
+
     let states = node.run(|session| run_states(session, surplus)).ok_or(DesiredError::Refused(Refusal::Stopped))?;
     let removed = match learners.decide(&states, node.now_ms()) {
         SurplusDecision::Remove(member) => member.clone(),
         SurplusDecision::Running => return Err(DesiredError::Unlisted { path, urls }),
         SurplusDecision::Spared => return Err(DesiredError::Spared { path, urls }),
     };
+
     let id = removed.id;
+    assert!(id != node.id(), "the leader {id} must not remove itself as a surplus member");
     let outcome = node.run(|session| async move { replace::remove(&session.node, id).await });
     outcome.unwrap_or(Err(Refusal::Stopped)).map_err(DesiredError::Refused)?;
     info!(
@@ -169,36 +208,55 @@ fn remove_surplus(node: &Arc<LocalNode>, path: &Path, learners: &mut UnlistedLea
     Ok(())
 }
 
-/// Asks these members whether they run. One that has changed meanwhile is left out.
+/// Asks the unlisted members whether they run. A member whose entry in the member list has changed meanwhile is left
+/// out.
 async fn run_states(Session { node, calls }: Session, unlisted: Vec<Member>) -> Vec<(Member, RunState)> {
-    let with_state = |MemberAnswer { member, is_reachable, report, .. }| {
-        let state = match report {
-            _ if !is_reachable && node.handles.peers.connected_for(member.id).is_none() => RunState::Down,
-            Some(report) if report.is_stopping => RunState::Stopping,
-            Some(_) | None => RunState::Running,
+    let mut states = Vec::new();
+    for MemberAnswer { member, is_reachable, report, .. } in calls.reports().await {
+        if !unlisted.contains(&member) {
+            continue;
+        }
+
+        let state = if !is_reachable && node.handles.peers.connected_for(member.id).is_none() {
+            RunState::Down
+        } else if report.is_some_and(|report| report.is_stopping) {
+            RunState::Stopping
+        } else {
+            RunState::Running
         };
-        (member, state)
-    };
-    calls.reports().await.into_iter().filter(|answer| unlisted.contains(&answer.member)).map(with_state).collect()
+        states.push((member, state));
+    }
+    states
 }
 
-/// Goes on serving for as long as this member's exit would cost the quorum, or until `is_forced` says so. `record` gets
-/// the text of an event when the wait begins.
+/// Blocks for as long as this member's exit would cost the quorum, or until `is_forced` returns true. The member serves
+/// meanwhile. `record` gets the text of an event when the wait begins.
 pub fn wait_until_spare(node: &Arc<LocalNode>, mut is_forced: impl FnMut() -> bool, record: impl FnOnce(String)) {
-    let (mut log, mut wait, mut record) = (WaitLog::default(), StopWait::default(), Some(record));
+    let mut log = WaitLog::default();
+    let mut wait = StopWait::default();
+    let mut record = Some(record);
     node.condition.set_stopping();
+
     while !is_forced() {
-        let Some(own) = node.handles.members.get(node.id()).filter(|own| !own.is_learner) else { return };
+        // The quorum needs neither a removed member nor a learner.
+        let Some(own) = node.handles.members.get(node.id()) else { return };
+        if own.is_learner {
+            return;
+        }
+
         let Err(stay_reason) = ask_to_leave(node, Purpose::Stop) else { return };
         if wait.gives_way(&stay_reason, node.now_ms()) {
             return;
         }
+
         if stay_reason != StayReason::ClusterDown {
             if let Some(record) = record.take() {
                 record(format!("{} puts off its stop for the quorum; {stay_reason}", own.name));
             }
-            let message = "auto-join: the stop waits, since the quorum needs this member; a second signal forces it";
-            log.say(message, stay_reason.to_string());
+            log.say(
+                "auto-join: the stop waits, since the quorum needs this member; a second signal forces the stop",
+                stay_reason.to_string(),
+            );
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(EXIT_PAUSE_MS)));
     }

@@ -41,19 +41,34 @@ pub struct UnlistedLearners {
 impl UnlistedLearners {
     /// Records the members that are unlisted now, and forgets all others.
     pub fn observe(&mut self, unlisted: &[Member], term: Term, now_ms: u64) {
-        let since_ms = |id| self.since_ms.get(&id).copied().filter(|_| term == self.term).unwrap_or(now_ms);
-        let learners = unlisted.iter().filter(|member| member.is_learner);
-        *self = Self { term, since_ms: learners.map(|member| (member.id, since_ms(member.id))).collect() };
+        if term != self.term {
+            self.term = term;
+            self.since_ms.clear();
+        }
+
+        let mut since_ms = BTreeMap::new();
+        for learner in unlisted.iter().filter(|member| member.is_learner) {
+            let first_seen_ms = self.since_ms.get(&learner.id).copied().unwrap_or(now_ms);
+            since_ms.insert(learner.id, first_seen_ms);
+        }
+        self.since_ms = since_ms;
     }
 
+    /// Chooses the unlisted member to remove next. One that is down goes before one that is stopping, and one that runs
+    /// is never removed.
     pub fn decide<'a>(&self, unlisted: &'a [(Member, RunState)], now_ms: u64) -> SurplusDecision<'a> {
-        let is_old = |id| self.since_ms.get(&id).is_some_and(|since_ms| now_ms >= since_ms + LEARNER_GRACE_MS);
-        let due = unlisted.iter().filter(|(member, _)| !member.is_learner || is_old(member.id));
-        match due.max_by_key(|(_, state)| *state) {
+        let removable = unlisted.iter().filter(|(member, _)| !self.is_spared(member, now_ms));
+        match removable.max_by_key(|(_, state)| *state) {
             Some((member, RunState::Down | RunState::Stopping)) => SurplusDecision::Remove(member),
             Some((_, RunState::Running)) => SurplusDecision::Running,
             None => SurplusDecision::Spared,
         }
+    }
+
+    /// Returns whether `member` is a learner that has been unlisted for less than [`LEARNER_GRACE_MS`].
+    fn is_spared(&self, member: &Member, now_ms: u64) -> bool {
+        let since_ms = self.since_ms.get(&member.id);
+        member.is_learner && since_ms.is_none_or(|since_ms| now_ms < since_ms + LEARNER_GRACE_MS)
     }
 }
 

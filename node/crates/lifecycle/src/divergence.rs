@@ -49,7 +49,7 @@ pub struct Position {
     pub applied_min: Index,
     pub applied_max: Index,
     pub revision: Revision,
-    /// `None` from a build that does not tell it.
+    /// `None` from a build that does not report it.
     pub compacted: Option<Revision>,
     pub log: LogFingerprint,
 }
@@ -66,80 +66,127 @@ pub enum Agreement {
 }
 
 impl HashReply {
-    /// Whether both are hashes, and would be equal for the same data.
+    /// Returns whether both replies are hashes at the same compacted revision. Only such hashes are equal for the same
+    /// data.
     pub fn is_comparable(&self, other: &Self) -> bool {
         matches!((self, other), (Self::Hash { compacted: own, .. }, Self::Hash { compacted, .. }) if own == compacted)
     }
 }
 
 impl Position {
-    /// Whether no history has both this position and, no later, the other.
+    /// Returns whether the two positions prove different data. That is so if this one has applied at least as much as
+    /// `earlier` and is still behind it, or if the log fingerprints contradict each other.
     fn contradicts(&self, earlier: &Self) -> bool {
-        let is_compacted_less = self.compacted.zip(earlier.compacted).is_some_and(|(own, other)| own < other);
+        let is_compacted_less = match (self.compacted, earlier.compacted) {
+            (Some(own), Some(other)) => own < other,
+            _ => false,
+        };
         let is_behind = self.revision < earlier.revision || is_compacted_less;
-        (self.applied_min >= earlier.applied_max && is_behind) || self.log.contradicts(&earlier.log)
+        let has_applied_as_much = self.applied_min >= earlier.applied_max;
+
+        (has_applied_as_much && is_behind) || self.log.contradicts(&earlier.log)
     }
 }
 
-/// Compares the positions in a cluster of so many members. A member may have several positions, or none.
+/// Compares the positions in a cluster that has `members` members, and names those that differ from a quorum. A member
+/// may have several positions, or none.
 pub fn compare_positions(positions: &[Position], members: usize) -> Agreement {
-    let mut opponents: BTreeMap<MemberId, BTreeSet<MemberId>> = BTreeMap::new();
-    for own in positions {
-        let differs =
-            |other: &&Position| other.member != own.member && (own.contradicts(other) || other.contradicts(own));
-        opponents.entry(own.member).or_default().extend(positions.iter().filter(differs).map(|other| other.member));
-    }
+    let mut opponents = find_opponents(positions);
     if opponents.values().all(BTreeSet::is_empty) || is_enabled(Failpoint::LowerRevisionEscapes) {
         return Agreement::Agree { all: opponents.len() == members };
     }
-    let minority = BTreeSet::from_iter(opponents.keys().copied().filter(|id| opponents[id].len() >= quorum(members)));
-    opponents.retain(|id, _| !minority.contains(id));
-    if opponents.len() < quorum(members) || opponents.values().any(|others| !others.is_subset(&minority)) {
-        return Agreement::Unclear;
+
+    // A member is in the minority if a whole quorum contradicts it.
+    let mut minority = BTreeSet::new();
+    for (member, others) in &opponents {
+        if others.len() >= quorum(members) {
+            minority.insert(*member);
+        }
     }
-    Agreement::Minority(Vec::from_iter(minority))
+
+    // The remaining members must be a quorum, and must agree with each other.
+    opponents.retain(|member, _| !minority.contains(member));
+    let rest_is_quorum = opponents.len() >= quorum(members);
+    let rest_agrees = opponents.values().all(|others| others.is_subset(&minority));
+    if rest_is_quorum && rest_agrees { Agreement::Minority(Vec::from_iter(minority)) } else { Agreement::Unclear }
 }
 
-/// The revisions at which to compare hashes, the newest first: the last that all members have which have applied
-/// `caught_up`, and the last that the lagging ones have too. `positions` has one for each member.
+/// Returns, for each member that has a position, the other members whose positions contradict one of its own.
+fn find_opponents(positions: &[Position]) -> BTreeMap<MemberId, BTreeSet<MemberId>> {
+    let mut opponents: BTreeMap<MemberId, BTreeSet<MemberId>> = BTreeMap::new();
+    for own in positions {
+        let own_opponents = opponents.entry(own.member).or_default();
+        for other in positions {
+            if other.member != own.member && (own.contradicts(other) || other.contradicts(own)) {
+                own_opponents.insert(other.member);
+            }
+        }
+    }
+    opponents
+}
+
+/// Returns up to two revisions at which to compare hashes. The first is the newest revision of all members that have
+/// applied the index `caught_up`. The second is the newest that the lagging members have too. `positions` has one
+/// position for each member.
 pub fn common_revisions(positions: &[Position], caught_up: Index) -> Vec<Revision> {
     if is_enabled(Failpoint::LowerRevisionEscapes) {
         return Vec::from_iter(positions.iter().map(|position| position.revision).max());
     }
+
+    // An empty store has nothing to compare, and no member can hash a revision that it has compacted.
     let compacted = positions.iter().filter_map(|position| position.compacted).max().unwrap_or(Revision::INITIAL);
     let usable =
-        || positions.iter().filter(|position| position.revision > Revision::INITIAL && position.revision >= compacted);
-    let current = usable().filter(|position| position.applied_min >= caught_up).map(|position| position.revision).min();
-    let mut revisions = Vec::from_iter(current.into_iter().chain(usable().map(|position| position.revision).min()));
+        positions.iter().filter(|position| position.revision > Revision::INITIAL && position.revision >= compacted);
+    let current = usable.clone().filter(|position| position.applied_min >= caught_up);
+
+    let mut revisions = Vec::new();
+    if let Some(common_to_current) = current.map(|position| position.revision).min() {
+        revisions.push(common_to_current);
+    }
+    if let Some(common_to_all) = usable.map(|position| position.revision).min() {
+        revisions.push(common_to_all);
+    }
     revisions.dedup();
     revisions
 }
 
-/// Compares the hashes at one revision, given the answers of all members.
+/// Compares the hashes at one revision, given the replies of all members. It names the members whose hash differs from
+/// a quorum's, and those that can't read their data.
 pub fn compare_hashes(replies: &[(MemberId, HashReply)]) -> Agreement {
     let quorum = quorum(replies.len());
     let mut minority: Vec<MemberId> = Vec::new();
+
     // Hashes can be compared only where the compacted revision is the same.
     let mut by_compacted: BTreeMap<i64, BTreeMap<u32, Vec<MemberId>>> = BTreeMap::new();
+    let mut hash_count = 0;
     for (member, reply) in replies {
         match reply {
             HashReply::Hash { hash, compacted } => {
                 by_compacted.entry(*compacted).or_default().entry(*hash).or_default().push(*member);
+                hash_count += 1;
             }
             HashReply::Corrupt(_) => minority.push(*member),
             HashReply::Nothing => {}
         }
     }
-    let all =
-        by_compacted.len() == 1 && by_compacted.values().flat_map(BTreeMap::values).flatten().count() == replies.len();
-    for hashes in by_compacted.into_values().filter(|hashes| hashes.len() > 1) {
-        if !hashes.values().any(|members| members.len() >= quorum) {
+    let are_all_comparable = by_compacted.len() == 1 && hash_count == replies.len();
+
+    for by_hash in by_compacted.into_values() {
+        if by_hash.len() == 1 {
+            continue;
+        }
+        if !by_hash.values().any(|members| members.len() >= quorum) {
             return Agreement::Unclear;
         }
-        minority.extend(hashes.into_values().filter(|members| members.len() < quorum).flatten());
+        for members in by_hash.into_values() {
+            if members.len() < quorum {
+                minority.extend(members);
+            }
+        }
     }
+
     minority.sort();
-    if minority.is_empty() { Agreement::Agree { all } } else { Agreement::Minority(minority) }
+    if minority.is_empty() { Agreement::Agree { all: are_all_comparable } } else { Agreement::Minority(minority) }
 }
 
 impl Agreement {
@@ -147,7 +194,8 @@ impl Agreement {
         matches!(self, Self::Agree { .. })
     }
 
-    /// Joins the results of two proofs. One that names members counts most.
+    /// Joins the results of two comparisons. A result that names members wins over an unclear one, and an unclear one
+    /// over agreement.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         match (self, other) {
@@ -158,8 +206,8 @@ impl Agreement {
     }
 }
 
-/// The members for which two comparisons in a row raise the alarm CORRUPT. The alarm stops all writes, so both must
-/// show the same difference.
+/// Returns the members for which two comparisons in a row raise the CORRUPT alarm. The alarm stops all writes, so both
+/// must show the same difference.
 pub fn alarmed_members(first: &Agreement, second: &Agreement) -> Vec<MemberId> {
     match second {
         Agreement::Minority(members) if first == second => members.clone(),

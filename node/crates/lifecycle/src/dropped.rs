@@ -13,15 +13,16 @@ use crate::replacement::quorum;
 /// For how long connected voters may be electing a leader, and still count as serving.
 const ELECTION_MS_MAX: u64 = 10_000;
 
+/// What a dropped member does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dropped {
-    /// It had a quorum, and stays in Raft.
+    /// The member had a quorum, and stays in Raft.
     Serving,
-    /// It keeps its data, and stays out of Raft until an operator rebuilds or forces it.
+    /// The member keeps its data, and stays out of Raft until an operator rebuilds or forces it.
     Excluded,
 }
 
-/// A member's side of the cluster, at the moment at which it learns that it was dropped.
+/// A member's side of the cluster, when the member learns that it was dropped.
 #[derive(Clone, Copy, Debug)]
 pub struct Side {
     pub voters: usize,
@@ -35,6 +36,8 @@ pub struct Side {
     pub has_served_on: bool,
 }
 
+/// Decides whether a dropped member goes on serving. It does so only if its side is not fenced, and either has a
+/// working quorum or has decided before to serve on.
 pub fn decide(side: Side) -> Dropped {
     if is_enabled(Failpoint::DroppedMemberVotes) || (side.voters == 1 && is_enabled(Failpoint::LoneVoterServes)) {
         return Dropped::Serving;
@@ -42,12 +45,15 @@ pub fn decide(side: Side) -> Dropped {
     if side.is_fenced {
         return Dropped::Excluded;
     }
-    let has_quorum = side.connected_voters >= quorum(side.voters)
-        && side.leaderless_ms.is_some_and(|leaderless_ms| leaderless_ms <= ELECTION_MS_MAX);
-    if has_quorum || side.has_served_on { Dropped::Serving } else { Dropped::Excluded }
+
+    let has_quorum = side.connected_voters >= quorum(side.voters);
+    let had_leader_lately = side.leaderless_ms.is_some_and(|leaderless_ms| leaderless_ms <= ELECTION_MS_MAX);
+    let is_serving = has_quorum && had_leader_lately;
+    if is_serving || side.has_served_on { Dropped::Serving } else { Dropped::Excluded }
 }
 
 impl Dropped {
+    /// Returns the text that the marker file holds for this decision.
     pub(crate) fn to_record(self) -> &'static str {
         match self {
             Self::Serving => "serving",
@@ -55,7 +61,7 @@ impl Dropped {
         }
     }
 
-    /// A corrupt record keeps the member out.
+    /// Parses the text of the marker file. A corrupt text keeps the member excluded.
     pub(crate) fn from_record(record: &str) -> Self {
         if record == Self::Serving.to_record() { Self::Serving } else { Self::Excluded }
     }

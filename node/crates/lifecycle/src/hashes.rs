@@ -39,34 +39,40 @@ impl PeerHashClient {
         Self { cluster, timeout: HASH_TIMEOUT, credentials }
     }
 
-    /// Tries each of a member's peer URLs until one answers.
+    /// Requests a member's hash at each of its peer URLs, until one answers. The error is that of the last URL.
     async fn request_from(&self, member: &Member, revision: Revision) -> Result<HashReply> {
-        let mut last = anyhow!("it has no peer URL");
+        let mut last_error = anyhow!("the member has no peer URL");
         for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
             match request_at(&url, &self.credentials, self.cluster, revision).await {
                 Ok(reply) => return Ok(reply),
-                Err(error) => last = error.context(url.text().to_owned()),
+                Err(error) => last_error = error.context(url.text().to_owned()),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    /// Requests the hash up to a revision from each of these members.
+    /// Requests the hash up to a revision from all these members at once. A failed request yields
+    /// [`HashReply::Nothing`].
     pub(crate) async fn request_hashes(&self, members: &[Member], revision: Revision) -> Vec<(MemberId, HashReply)> {
-        let request = async |member: &Member| {
-            let response = tokio::time::timeout(self.timeout, self.request_from(member, revision)).await;
-            let reply = response.context("no answer in time").and_then(|response| response).unwrap_or_else(|error| {
-                warn!(
-                    "failed hash kv request",
-                    "remote-peer-id" = member.id.to_string(),
-                    "requested-revision" = revision.0,
-                    error = format!("{error:#}")
-                );
-                HashReply::Nothing
-            });
-            (member.id, reply)
+        let requests = members.iter().map(async |member| (member.id, self.request_or_log(member, revision).await));
+        futures::future::join_all(requests).await
+    }
+
+    /// Requests one member's hash within the timeout. A failure is logged, and yields [`HashReply::Nothing`].
+    async fn request_or_log(&self, member: &Member, revision: Revision) -> HashReply {
+        let response = tokio::time::timeout(self.timeout, self.request_from(member, revision)).await;
+        let error = match response.context("the member did not answer in time") {
+            Ok(Ok(reply)) => return reply,
+            Ok(Err(error)) | Err(error) => error,
         };
-        futures::future::join_all(members.iter().map(request)).await
+
+        warn!(
+            "failed hash kv request",
+            "remote-peer-id" = member.id.to_string(),
+            "requested-revision" = revision.0,
+            error = format!("{error:#}")
+        );
+        HashReply::Nothing
     }
 }
 
@@ -79,19 +85,24 @@ struct HashResponse {
     compact_revision: i64,
 }
 
+/// Requests the hash up to a revision at one peer URL. It retries for a short while if the member has not reached that
+/// revision. A member that can't read its data yields [`HashReply::Corrupt`].
 async fn request_at(
     url: &Url,
     credentials: &TlsCredentials,
     cluster: ClusterId,
     revision: Revision,
 ) -> Result<HashReply> {
+    // A hash may take minutes, so a quick probe first finds a member that does not serve at all.
     let probe = send_request(url, credentials, Request::get("/version").body(Bytes::new())?);
-    tokio::time::timeout(PROBE_TIMEOUT, probe).await.context("it does not serve")??;
+    tokio::time::timeout(PROBE_TIMEOUT, probe).await.context("the member does not answer on its peer URL")??;
+
     for _ in 0..BEHIND_RETRIES_MAX {
         let body = format!(r#"{{"revision":{}}}"#, revision.0);
         let request = Request::get(HASH_KV).header(CLUSTER_ID, cluster.to_string()).body(Bytes::from(body))?;
         let response = send_request(url, credentials, request).await?;
         let text = String::from_utf8_lossy(response.body());
+
         match response.status() {
             StatusCode::OK => {
                 let HashResponse { hash, compact_revision } = serde_json::from_slice(response.body())?;
@@ -102,10 +113,10 @@ async fn request_at(
             _ => bail!("{}", text.trim()),
         }
     }
-    bail!("it is behind")
+    bail!("the member has not reached revision {} yet", revision.0)
 }
 
-/// This member's own answer to a hash request.
+/// Turns the result of hashing this member's own store into a reply.
 pub(crate) fn reply_of(hash: Result<KvHash, ReadError>) -> HashReply {
     match hash {
         Ok(hash) => HashReply::Hash { hash: hash.hash, compacted: hash.compact_revision },
@@ -117,7 +128,7 @@ pub(crate) fn reply_of(hash: Result<KvHash, ReadError>) -> HashReply {
     }
 }
 
-/// The finding of the initial check, in etcd's wording.
+/// Returns the finding of the initial corruption check, in etcd's wording.
 pub(crate) fn inconsistency(member: MemberId) -> String {
     format!("{:016x} found data inconsistency with peers", member.0)
 }
@@ -127,33 +138,38 @@ pub(crate) fn inconsistency(member: MemberId) -> String {
 /// # Errors
 /// If the hash differs from another member's, and no quorum shares it.
 pub(crate) fn check_at_start(config: &Config, data: &DataDir, timeout: Duration) -> Result<()> {
-    let (member_id, revision) = (data.identity.member_id, data.store.revision());
+    let member_id = data.identity.member_id;
+    let revision = data.store.revision();
     if !config.gates.initial_corrupt_check || data.members.list().len() < 2 || revision <= Revision::INITIAL {
         return Ok(());
     }
+
     info!("starting initial corruption check", "local-member-id" = member_id.to_string(), timeout = timeout);
-    let reply = reply_of(data.store.hash(0));
+    let own_reply = reply_of(data.store.hash(0));
+
     let credentials = TlsCredentials::load(&config.tls.peers)?;
     let client = PeerHashClient { timeout, ..PeerHashClient::new(data.identity.cluster_id, credentials) };
-    let others = Vec::from_iter(data.members.list().into_iter().filter(|member| member.id != member_id));
-    let mut all = new_runtime()?.block_on(client.request_hashes(&others, revision));
-    all.push((member_id, reply));
-    let found = || inconsistency(member_id);
-    match compare_hashes(&all) {
+    let mut others = data.members.list();
+    others.retain(|member| member.id != member_id);
+    let mut replies = new_runtime()?.block_on(client.request_hashes(&others, revision));
+    replies.push((member_id, own_reply));
+
+    let finding = inconsistency(member_id);
+    match compare_hashes(&replies) {
         Agreement::Minority(members) if members.contains(&member_id) => {
-            return Err(CorruptionError(found()).into());
+            return Err(CorruptionError(finding).into());
         }
         // This member's data may be the right one.
-        Agreement::Unclear if all.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
-            bail!("{}, and no quorum has the same data: start the other members first", found())
+        Agreement::Unclear if replies.iter().any(|(_, reply)| *reply == HashReply::Nothing) => {
+            bail!("{finding}, and no quorum has the same data: start the other members first")
         }
         Agreement::Unclear => bail!(
-            "{}, and no quorum has the same data: decide which member is right, start it with --force-new-cluster, and \
-             add the others anew",
-            found()
+            "{finding}, and no quorum has the same data: decide which member is right, start that member with \
+             --force-new-cluster, and add the others again"
         ),
         Agreement::Agree { .. } | Agreement::Minority(_) => {}
     }
+
     info!("initial corruption checking passed; no corruption", "local-member-id" = member_id.to_string());
     Ok(())
 }

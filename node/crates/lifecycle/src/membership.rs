@@ -1,8 +1,12 @@
 //! Watches whether the peers of a running member still count it as one of them, and keeps its history current.
 //!
 //! A member exits when its own cluster has removed it, or when it has come back without the data that it joined with.
-//! It stays if the other side may be the wrong one: another founding, or a member that was forced away. It then says
+//! It stays if the other side may be the wrong one: another bootstrap, or a member that was forced away. It then says
 //! so. One that is [excluded](crate::dropped) records that, and starts anew, to wait with its data.
+//!
+//! To *drop* a member is to leave it out of a cluster that `--force-new-cluster` starts elsewhere. A member's place is
+//! *disputed* while peers disagree about which side is the cluster. A *rival* is another cluster that has a quorum, and
+//! lists this member too.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,7 +29,7 @@ use crate::dropped::{self, Dropped, Side};
 use crate::open::DataDir;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
 use crate::peers::{ForcedNotice, QUICK_TIMEOUT, poll};
-use crate::plan::{self, ClusterView, MembershipStatus, OwnData, Peer, WaitReason, fencing, high_water_of};
+use crate::plan::{self, MembershipStatus, OwnData, Peer, WaitReason, fencing, high_water_of};
 use crate::wait_log::WaitLog;
 
 /// Start scripts wait for this text of etcd's.
@@ -37,7 +41,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How often a member that has a leader asks the peers that are not connected.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A member's own place when a peer refuses its connection.
+/// What a member knows about its own membership when a peer refuses its connection.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnMembership {
     /// Whether a quorum has ever recorded its data directory.
@@ -45,21 +49,20 @@ pub struct OwnMembership {
     pub has_leader: bool,
     /// Whether its own log has its removal. It then transfers leadership, and stops cleanly.
     pub knows_removal: bool,
+    /// Whether the peers disagree about which side is the cluster.
     pub is_disputed: bool,
     /// The reports of its removal since it last had a leader.
     pub removal_reports: u32,
 }
 
-/// Whether a refusal ends the process.
-pub fn must_exit(reason: RefusalReason, place: OwnMembership) -> bool {
+/// Returns whether this member must exit because a peer has refused its connection for `reason`.
+pub fn must_exit(reason: RefusalReason, own: OwnMembership) -> bool {
     match reason {
-        // Data that has served is not lost: the other member is of another founding.
-        RefusalReason::Wiped => !place.has_served,
+        // Data that has served is not lost: the other member comes from another bootstrap.
+        RefusalReason::Wiped => !own.has_served,
         RefusalReason::Removed => {
-            !place.has_leader
-                && !place.knows_removal
-                && !place.is_disputed
-                && place.removal_reports >= REMOVAL_REPORTS_MAX
+            let may_stay = own.has_leader || own.knows_removal || own.is_disputed;
+            !may_stay && own.removal_reports >= REMOVAL_REPORTS_MAX
         }
         RefusalReason::ForcedOut | RefusalReason::UnknownMember | RefusalReason::Protocol => false,
     }
@@ -73,7 +76,7 @@ pub struct Exits {
     pub on_exclusion: Box<dyn Fn() + Send + Sync>,
 }
 
-/// Cheap to clone.
+/// Watches whether the peers still count this member as one of them. It is cheap to clone.
 #[derive(Clone)]
 pub struct MembershipWatch(Arc<Shared>);
 
@@ -107,6 +110,7 @@ struct Shared {
 /// The other side's account of a drop.
 struct DropReport {
     is_fenced: bool,
+    /// The highest revision and generation that the other side has reported.
     heard: HighWater,
 }
 
@@ -134,7 +138,7 @@ impl MembershipWatch {
         watch
     }
 
-    /// Call it before the transport dials.
+    /// Gives the watch its transport. Call it before the transport dials.
     pub fn attach(&self, peers: Peers) {
         assert!(self.0.peers.set(peers).is_ok(), "a member has one transport");
     }
@@ -143,11 +147,12 @@ impl MembershipWatch {
         self.0.peers.get().expect("the transport is attached before it dials")
     }
 
-    /// The history with all that the member list says now.
+    /// Returns the data's history, updated with the current member list. A changed history is also saved.
     pub fn history(&self) -> History {
         let mut saved = self.0.history.lock();
         let mut history = saved.clone();
         history.observe(&self.0.members);
+
         if history != *saved {
             self.save(&history);
             saved.clone_from(&history);
@@ -155,14 +160,23 @@ impl MembershipWatch {
         history
     }
 
+    /// Publishes the history in the member's state, and writes it to the data directory. A failed write is only logged.
     fn save(&self, history: &History) {
-        self.0.state.update(|state| state.data.iter_mut().for_each(|data| data.history.clone_from(history)));
+        self.0.state.update(|state| {
+            if let Some(data) = &mut state.data {
+                data.history.clone_from(history);
+            }
+        });
+
         if let Err(error) = known_peers::save_history(&self.0.dir, self.0.own.random, history) {
-            warn!("the identity of the data's history can't be saved", error = error.to_string());
+            warn!(
+                "the file that records which cluster this data belongs to can't be saved; check the disk",
+                error = error.to_string()
+            );
         }
     }
 
-    /// Handles the refusal of a connection by a known member.
+    /// Handles the refusal of a connection by the known member `by`. It may stop this member: see [`must_exit`].
     pub fn refused(&self, by: MemberId, reason: RefusalReason, detail: &str) {
         let Shared { own, members, is_disputed, removal_reports, .. } = &*self.0;
         let has_leader = self.0.has_leader.load(Ordering::Relaxed);
@@ -172,53 +186,73 @@ impl MembershipWatch {
             }
             RefusalReason::ForcedOut => {
                 is_disputed.store(true, Ordering::Relaxed);
-                self.note_drop(DropReport { is_fenced: members.is_standby(by), heard: HighWater::default() });
+                self.handle_drop(DropReport { is_fenced: members.is_standby(by), heard: HighWater::default() });
             }
             _ => {}
         }
-        let place = OwnMembership {
+
+        let membership = OwnMembership {
             has_served: self.history().directories.contains(own),
             has_leader,
             knows_removal: members.was_removed(own.member),
             is_disputed: is_disputed.load(Ordering::Relaxed),
             removal_reports: removal_reports.load(Ordering::Relaxed),
         };
-        match reason {
-            _ if !must_exit(reason, place) => {}
-            RefusalReason::Removed => self.leave(detail),
-            _ => fatal!("another member permanently refuses this one", by = by.to_string(), reason = detail),
+        if !must_exit(reason, membership) {
+            return;
+        }
+
+        if reason == RefusalReason::Removed {
+            self.leave(detail);
+        } else {
+            fatal!(
+                "another member permanently refuses connections from this one, so this member exits",
+                by = by.to_string(),
+                reason = detail
+            );
         }
     }
 
     /// Has the process stop without an error, as etcd's does after a removal. A supervisor then leaves it stopped.
     pub fn leave(&self, reason: &str) {
-        if !self.0.is_leaving.swap(true, Ordering::Relaxed) {
+        let was_leaving = self.0.is_leaving.swap(true, Ordering::Relaxed);
+        if !was_leaving {
             warn!(REMOVAL_TEXT, "local-member-id" = self.0.own.member.to_string(), reason = reason);
             (self.0.exits.on_removal)();
         }
     }
 
-    /// Handles the notice of a forced member.
+    /// Handles the notice of a member that was started with `--force-new-cluster`. If that start fences this member's
+    /// side, this member stops serving.
     pub fn take_notice(&self, notice: &ForcedNotice) {
         // While that member is still connected, the notice comes from a copy of it.
         let survivor = notice.history.last_force.map_or(notice.member, |force| force.survivor);
-        if self.is_absent(survivor) && fencing::is_fenced(&self.own_data(), Some(notice.member), &notice.history) {
+        if !self.is_absent(survivor) {
+            return;
+        }
+
+        if fencing::is_fenced(&self.own_data(), Some(notice.member), &notice.history) {
             let heard = HighWater { revision: notice.revision, generation: notice.history.generation() };
-            self.note_drop(DropReport { is_fenced: true, heard });
+            self.handle_drop(DropReport { is_fenced: true, heard });
         }
     }
 
+    /// Returns what the planner needs to know of this member: its id, its history, and the other standbys.
     fn own_data(&self) -> OwnData {
         let member = self.0.own.member;
-        let standbys = self.0.members.list().into_iter().filter(Member::is_standby).map(|standby| standby.id);
-        OwnData { member, history: self.history(), standbys: standbys.filter(|id| *id != member).collect() }
+        let members = self.0.members.list();
+        let other_standbys = members.iter().filter(|other| other.is_standby() && other.id != member);
+        OwnData { member, history: self.history(), standbys: other_standbys.map(|standby| standby.id).collect() }
     }
 
-    /// Decides whether this member serves on, now that another has been forced away from it. Returns only if it does.
-    fn note_drop(&self, DropReport { is_fenced, heard }: DropReport) {
+    /// Decides whether this member goes on serving, now that a forced start elsewhere has dropped it. The call returns
+    /// only if the member goes on serving.
+    fn handle_drop(&self, DropReport { is_fenced, heard }: DropReport) {
         let mut has_served_on = self.0.has_served_on.lock();
-        let voters = Vec::from_iter(self.0.members.list().into_iter().filter(|member| !member.is_learner));
-        self.look_for_leader();
+        let mut voters = self.0.members.list();
+        voters.retain(|member| !member.is_learner);
+        self.refresh_has_leader();
+
         let decision = dropped::decide(Side {
             voters: voters.len(),
             connected_voters: voters.iter().filter(|voter| !self.is_absent(voter.id)).count(),
@@ -231,28 +265,39 @@ impl MembershipWatch {
         if decision == Dropped::Excluded {
             self.exclude();
         }
-        if !std::mem::replace(&mut *has_served_on, true)
-            && let Err(error) = self.0.dir.record_drop(Dropped::Serving)
-        {
-            warn!("this member was dropped, which can't be recorded for its next start", error = error.to_string());
+
+        // The decision to serve on is recorded only once.
+        if *has_served_on {
+            return;
+        }
+        *has_served_on = true;
+        if let Err(error) = self.0.dir.record_drop(Dropped::Serving) {
+            warn!(
+                "--force-new-cluster on another member dropped this one, and recording that for the next start failed; \
+                 check the disk",
+                error = error.to_string()
+            );
         }
     }
 
+    /// Records that this member is excluded, and ends all its threads and connections. It never returns.
     fn exclude(&self) -> ! {
         let reason = WaitReason::Dropped.text(&self.0.dir.names());
         if let Err(error) = self.0.dir.record_drop(Dropped::Excluded) {
             fatal!(
-                "the member is excluded, and can't record that: keep it stopped",
+                "this member must no longer serve, and can't record that in its data directory: keep the member \
+                 stopped",
                 reason = reason,
                 error = error.to_string()
             );
         }
-        warn!("the member is excluded, and closes all connections");
+
+        warn!("the member is excluded, and closes all connections; see `kuorum status`");
         (self.0.exits.on_exclusion)();
         unreachable!("an excluded member serves no more")
     }
 
-    /// Forgets a drop that it has outlasted, so that a later one is decided anew.
+    /// Forgets a drop that this member has outlasted, so that a later drop is decided anew.
     fn forget_drop(&self) {
         let mut has_served_on = self.0.has_served_on.lock();
         if *has_served_on && self.0.dir.remove(Marker::Dropped).is_ok() {
@@ -268,7 +313,7 @@ impl MembershipWatch {
     }
 
     /// Records whether this member is connected to a leader now, and returns that.
-    fn look_for_leader(&self) -> bool {
+    fn refresh_has_leader(&self) -> bool {
         let has_leader = self.0.consensus.status().leader.is_some_and(|leader| !self.is_absent(leader));
         self.0.has_leader.store(has_leader, Ordering::Relaxed);
         if has_leader {
@@ -278,105 +323,139 @@ impl MembershipWatch {
         has_leader
     }
 
+    /// Returns whether `id` is another member, and is not connected to this one.
     fn is_absent(&self, id: MemberId) -> bool {
         id != self.0.own.member && self.peers().connected_for(id).is_none()
     }
 
-    /// Starts the thread, which runs until the process ends.
+    /// Starts the thread that watches the membership. It runs until this member is removed.
     pub fn start(self, config: &Config, options: &Options) -> std::io::Result<()> {
-        let (config, auto_join) = (config.clone(), options.auto_join);
-        let run = move || {
-            let (mut log, mut polled) = (WaitLog::default(), Stopwatch::start());
-            while !self.0.members.was_removed(self.0.own.member) {
-                std::thread::sleep(TICK);
-                self.forget_failover();
-                // `kuorum member rebuild` records this in a pod. The next start reports a marker that can't be read.
-                if matches!(self.0.dir.dropped(), Ok(Some(Dropped::Excluded))) {
-                    self.exclude();
-                }
-                let Some(membership) = self.find_membership_status(&config, &mut polled) else { continue };
-                self.publish(&membership, &mut log);
-                if auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
-                    self.follow_removal(&membership);
-                }
-            }
-        };
-        std::thread::Builder::new().name("standing".into()).spawn(run).map(drop)
+        let config = config.clone();
+        let options = options.clone();
+        std::thread::Builder::new().name("membership".into()).spawn(move || self.run(&config, &options))?;
+        Ok(())
     }
 
-    /// `None` if it is too early to ask the peers again.
-    fn find_membership_status(&self, config: &Config, polled: &mut Stopwatch) -> Option<MembershipStatus> {
-        let members = &self.0.members;
+    /// Finds and publishes the membership status once a tick.
+    fn run(&self, config: &Config, options: &Options) {
+        let mut log = WaitLog::default();
+        let mut last_poll = Stopwatch::start();
+
+        while !self.0.members.was_removed(self.0.own.member) {
+            std::thread::sleep(TICK);
+            self.forget_failover();
+            // `kuorum member rebuild` records this in a pod. The next start reports a marker that can't be read.
+            if matches!(self.0.dir.dropped(), Ok(Some(Dropped::Excluded))) {
+                self.exclude();
+            }
+
+            let Some(membership) = self.find_membership_status(config, &mut last_poll) else { continue };
+            self.publish(&membership, &mut log);
+            if options.auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
+                self.follow_removal(&membership);
+            }
+        }
+    }
+
+    /// Asks the peers whether this member still belongs to their cluster. On the way it handles a drop, and notifies
+    /// fenced members. Returns `None` if it is too early to ask the peers again.
+    fn find_membership_status(&self, config: &Config, last_poll: &mut Stopwatch) -> Option<MembershipStatus> {
         let data = self.own_data();
-        let has_leader = self.look_for_leader();
-        // A member that has just joined lists nobody yet, and may be removed all the same.
-        let is_whole = has_leader && !members.list().iter().any(|member| self.is_absent(member.id));
-        if is_whole {
+        let has_leader = self.refresh_has_leader();
+        // The leader is required, since a member that has just joined lists nobody yet, and may be removed all the same.
+        let is_fully_connected = has_leader && !self.0.members.list().iter().any(|member| self.is_absent(member.id));
+        if is_fully_connected {
             self.forget_drop();
+            if data.history.forced_out.is_empty() {
+                return self.ask_foreign_caller(config, &data, last_poll);
+            }
         }
-        if is_whole && data.history.forced_out.is_empty() {
-            return self.ask_foreign_caller(config, &data, polled);
-        }
-        if has_leader && polled.elapsed() < ABSENT_POLL_INTERVAL {
+        if has_leader && last_poll.elapsed() < ABSENT_POLL_INTERVAL {
             return None;
         }
+
         let mut urls = urls_to_poll(config, self.peers(), &self.0.state.get().failed_over_from);
-        if is_whole {
-            let listed = Vec::from_iter(members.list().into_iter().flat_map(|member| member.peer_urls));
+        if is_fully_connected {
+            // Only the members that a forced start has dropped are left to ask.
+            let listed = self.listed_peer_urls();
             urls.retain(|url| !listed.iter().any(|text| text == url.text()));
         }
         // Credentials that can't be read are reported where they are reloaded.
         let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
         let membership = plan::membership(&data, &answers);
-        if matches!(membership, MembershipStatus::Fenced | MembershipStatus::Disputed(WaitReason::ForcedOut { .. })) {
-            self.note_drop(DropReport {
-                is_fenced: membership == MembershipStatus::Fenced,
-                heard: high_water_of(&answers),
-            });
+
+        let is_fenced = membership == MembershipStatus::Fenced;
+        let is_forced_out = matches!(membership, MembershipStatus::Disputed(WaitReason::ForcedOut { .. }));
+        if is_fenced || is_forced_out {
+            self.handle_drop(DropReport { is_fenced, heard: high_water_of(&answers) });
         }
+
         self.fence(config, data, &answers);
         if !has_leader && membership == MembershipStatus::Member {
             self.introduce_unknown(config, self.peers(), &answers);
         }
-        *polled = Stopwatch::start();
+
+        *last_poll = Stopwatch::start();
         Some(membership)
     }
 
-    /// Tells the members that this side has fenced, and that still run.
+    /// Returns the peer URLs of all members in this member's list.
+    fn listed_peer_urls(&self) -> Vec<String> {
+        self.0.members.list().into_iter().flat_map(|member| member.peer_urls).collect()
+    }
+
+    /// Sends the notice of this side's forced start to the members that it has fenced, and that still run.
     fn fence(&self, config: &Config, own: OwnData, answers: &[Peer]) {
-        let urls = Vec::from_iter(fencing::to_fence(&own.history, answers).filter_map(|url| Url::parse(url).ok()));
+        let urls: Vec<Url> = fencing::to_fence(&own.history, answers).filter_map(|url| Url::parse(url).ok()).collect();
         if urls.is_empty() {
             return;
         }
+
         let revision = self.0.state.get().data.map_or(0, |at_start| at_start.revision);
+        let notice = ForcedNotice { member: own.member, history: own.history, revision };
         // Credentials that can't be read are reported where they are reloaded.
-        poll::send_notice(config, &urls, &ForcedNotice { member: own.member, history: own.history, revision }).ok();
+        poll::send_notice(config, &urls, &notice).ok();
     }
 
-    /// `None` while a rival that was found is not to be asked again.
-    fn ask_foreign_caller(&self, config: &Config, data: &OwnData, polled: &mut Stopwatch) -> Option<MembershipStatus> {
-        if polled.elapsed() < ABSENT_POLL_INTERVAL {
-            return (!self.0.has_rival.load(Ordering::Relaxed)).then_some(MembershipStatus::Member);
+    /// Asks the last caller from another cluster, if there was one, whether its cluster lists this member too. Returns
+    /// `None` if such a rival was found before, and it is too early to ask again.
+    fn ask_foreign_caller(
+        &self,
+        config: &Config,
+        data: &OwnData,
+        last_poll: &mut Stopwatch,
+    ) -> Option<MembershipStatus> {
+        if last_poll.elapsed() < ABSENT_POLL_INTERVAL {
+            let has_rival = self.0.has_rival.load(Ordering::Relaxed);
+            return if has_rival { None } else { Some(MembershipStatus::Member) };
         }
+
         let caller = self.peers().take_foreign_caller();
-        let urls = Vec::from_iter(caller.iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
+        let urls: Vec<Url> = caller.iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX).collect();
         let mut membership = MembershipStatus::Member;
         if !urls.is_empty() {
-            membership = plan::beside_callers(data, &poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default());
-            *polled = Stopwatch::start();
+            let answers = poll::poll_at(config, &urls, QUICK_TIMEOUT).unwrap_or_default();
+            membership = plan::beside_callers(data, &answers);
+            *last_poll = Stopwatch::start();
         }
+
         self.0.has_rival.store(membership != MembershipStatus::Member, Ordering::Relaxed);
         Some(membership)
     }
 
+    /// Stops this member if its peers report that it was removed or replaced.
     fn follow_removal(&self, membership: &MembershipStatus) {
+        // A member whose own log has its removal leaves in any case.
+        if self.0.members.was_removed(self.0.own.member) {
+            return;
+        }
+
         match membership {
-            // It leaves in any case.
-            _ if self.0.members.was_removed(self.0.own.member) => {}
-            MembershipStatus::Removed => self.leave("its peers say so"),
-            MembershipStatus::Replaced => {
-                fatal!(REMOVAL_TEXT, reason = "it was added again, and joins anew at its next start")
-            }
+            MembershipStatus::Removed => self.leave("the other members report that this member was removed"),
+            MembershipStatus::Replaced => fatal!(
+                REMOVAL_TEXT,
+                reason = "this member was removed and added again; start it again, and it joins as a new member"
+            ),
             MembershipStatus::Member | MembershipStatus::Fenced | MembershipStatus::Disputed(_) => {}
         }
     }
@@ -384,13 +463,19 @@ impl MembershipWatch {
     /// Has the transport dial the members that peers list, and this member's log does not. The leader may be one of
     /// them, and may be unable to dial this member.
     fn introduce_unknown(&self, config: &Config, peers: &Peers, answers: &[Peer]) {
-        let known = Vec::from_iter(self.0.members.list().into_iter().flat_map(|member| member.peer_urls));
-        let knows_more = |view: &ClusterView| view.peer_urls.iter().any(|url| !known.contains(url));
-        let informed = answers.iter().filter(|peer| peer.cluster().is_some_and(knows_more));
-        let urls = Vec::from_iter(informed.filter_map(|peer| Url::parse(&peer.url).ok()));
+        let known = self.listed_peer_urls();
+        let mut urls = Vec::new();
+        for peer in answers {
+            let Some(view) = peer.cluster() else { continue };
+            let lists_unknown_member = view.peer_urls.iter().any(|url| !known.contains(url));
+            if lists_unknown_member && let Ok(url) = Url::parse(&peer.url) {
+                urls.push(url);
+            }
+        }
         if urls.is_empty() {
             return;
         }
+
         let local = MemberIdentity { cluster_id: self.history().cluster, member_id: self.0.own.member };
         // Without an answer, the next poll tries again.
         for member in listed_with(config, local, &urls).unwrap_or_default() {
@@ -398,6 +483,7 @@ impl MembershipWatch {
         }
     }
 
+    /// Logs a disputed membership, and publishes it for `kuorum status`. Any other status clears that report.
     fn publish(&self, membership: &MembershipStatus, log: &mut WaitLog) {
         let wait_report = match membership {
             MembershipStatus::Disputed(wait_reason) => {
@@ -410,16 +496,22 @@ impl MembershipWatch {
             | MembershipStatus::Replaced
             | MembershipStatus::Fenced => None,
         };
+
         self.0.is_disputed.store(wait_report.is_some(), Ordering::Relaxed);
         self.0.state.update(|state| state.wait_report = wait_report);
     }
 }
 
-/// The flags may not name the members that `--force-new-cluster` has dropped. But those keep calling.
+/// Returns the peer URLs to ask about this member's membership: those of the known peers, of the `former` members from
+/// before a failover, and of the last dropped member that has called.
 fn urls_to_poll(config: &Config, peers: &Peers, former: &[Member]) -> Vec<Url> {
     let mut urls = known_peers::urls(config);
-    urls.extend(former.iter().flat_map(|member| &member.peer_urls).filter_map(|text| Url::parse(text).ok()));
+    for member in former {
+        urls.extend(member.peer_urls.iter().filter_map(|text| Url::parse(text).ok()));
+    }
+    // The flags may not name the members that `--force-new-cluster` has dropped. But those keep calling.
     urls.extend(peers.dropped_caller().iter().filter_map(|text| Url::parse(text).ok()).take(CALLER_URLS_MAX));
+
     urls.sort();
     urls.dedup();
     urls

@@ -30,6 +30,7 @@ pub struct Roster {
     pub has_removals: bool,
 }
 
+/// One member of a [`Roster`], and whether it is connected.
 #[derive(Clone, Debug)]
 pub struct Seat {
     pub member: Member,
@@ -47,7 +48,7 @@ pub enum Presence {
 /// The request of a member that needs a new id.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// Empty if the sender does not tell it.
+    /// Empty if the sender does not report its name.
     pub name: &'a str,
     pub peer_urls: &'a [String],
     pub kind: RequestKind,
@@ -116,19 +117,19 @@ pub enum ReplaceWaitReason {
     OtherName(MemberId),
     /// This member has the new member's address, and still answers.
     StillRuns(MemberId),
-    /// The voters that are up are no quorum, or would be none after the addition.
+    /// The voters that are up are not a quorum, or would not be one after the addition.
     TooFewVoters,
-    /// The voters that are up would be no quorum without this one.
+    /// The voters that are up would not be a quorum without this one.
     QuorumNeeds(MemberId),
     /// The new voter is down, so the old one stays.
     NewVoterDown(MemberId),
-    /// This member has to go first, and the learner limit may then refuse the new one. The client API does not tell
+    /// This member has to go first, and the learner limit may then refuse the new one. The client API does not report
     /// that limit.
     OtherLearners(MemberId),
 }
 
 impl Role {
-    /// The addition of a member in this role. `learners_max` is the proposing member's flag.
+    /// Returns the membership change that adds a member in this role. `learners_max` is the proposing member's flag.
     pub fn change(self, id: MemberId, peer_urls: Vec<String>, learners_max: usize) -> MemberChange {
         let is_exempt = self == Self::ReturningLearner && !is_enabled(Failpoint::ReplacementOverLearnerLimit);
         let learners_max = if is_exempt { NO_LEARNER_LIMIT } else { learners_max };
@@ -137,14 +138,22 @@ impl Role {
 }
 
 impl Replacement {
-    /// Finds the members whose place a request takes.
+    /// Finds the members whose place a request takes, by their peer URLs, and chooses the new member's role. Fails if
+    /// one of them has another name, or if a first request for a rebuild matches no member.
     pub fn requested(request: &Request<'_>, roster: &Roster) -> Result<Self, ReplaceWaitReason> {
-        let is_at_urls = |member: &&Member| member.peer_urls.iter().any(|url| request.peer_urls.contains(url));
-        let old = Vec::from_iter(roster.members().filter(is_at_urls));
-        let is_other = |member: &&&Member| member.has_started() && ![member.name.as_str(), ""].contains(&request.name);
-        if let Some(other) = old.iter().find(is_other) {
-            return Err(ReplaceWaitReason::OtherName(other.id));
+        let mut old = Vec::new();
+        for member in roster.members() {
+            let is_at_requested_url = member.peer_urls.iter().any(|url| request.peer_urls.contains(url));
+            if !is_at_requested_url {
+                continue;
+            }
+            let has_other_name = member.has_started() && !request.name.is_empty() && member.name != request.name;
+            if has_other_name {
+                return Err(ReplaceWaitReason::OtherName(member.id));
+            }
+            old.push(member);
         }
+
         let procedure = match (request.kind, old.first()) {
             (RequestKind::Rebuild, None) => return Err(ReplaceWaitReason::NotFound),
             // Only on a retry: a member that has just started may have voted before it is listed as started.
@@ -161,25 +170,31 @@ impl Replacement {
             // The cluster keeps only the ids of removed members. Any of them may have been the sender.
             (RequestKind::Join, _) => Procedure::Join(Role::ReturningLearner),
         };
+
         Ok(Self { procedure, old: old.iter().map(|member| member.id).collect(), new: None, address: Address::Same })
     }
 
-    /// A handover between these members. `old` is `None` once it is removed, and `new` until it is added.
+    /// Describes a `member replace` of `old` by `new`. `old` is `None` once it is removed, and `new` until it is added.
     pub fn handover(old: Option<MemberId>, new: Option<MemberId>, address: Address) -> Self {
         Self { procedure: Procedure::Handover, old: Vec::from_iter(old), new, address }
     }
 
+    /// Returns the next step for the current members, or the reason why no step is safe now.
     pub fn next(&self, roster: &Roster) -> Result<Step, ReplaceWaitReason> {
+        // The new member has yet to be added.
         let Some(new) = self.new.and_then(|id| roster.seat(id)) else {
             let role = match self.procedure {
                 Procedure::Rebuild(role) | Procedure::Join(role) => role,
                 Procedure::Handover => Role::Learner,
             };
-            return Ok(self.make_room(roster)?.unwrap_or(Step::Add(role)));
+            return Ok(self.removal_needed_first(roster)?.unwrap_or(Step::Add(role)));
         };
+
         if new.member.is_learner && self.procedure == Procedure::Handover {
             return Ok(Step::Await(new.member.id));
         }
+
+        // Only the removal of the old member can be left.
         let Some(old) = self.old_seats(roster).next() else { return Ok(Step::Done(new.member.id)) };
         if new.presence != Presence::Up {
             return Err(ReplaceWaitReason::NewVoterDown(new.member.id));
@@ -187,44 +202,51 @@ impl Replacement {
         roster.removal(old.member.id)
     }
 
-    /// The step after [`Step::Await`].
+    /// Returns the step for a learner that has caught up: its promotion, or the removal of an old member if that has to
+    /// come first.
     pub fn when_ready(&self, learner: MemberId, roster: &Roster) -> Result<Step, ReplaceWaitReason> {
-        Ok(self.make_room(roster)?.unwrap_or(Step::Promote(learner)))
+        Ok(self.removal_needed_first(roster)?.unwrap_or(Step::Promote(learner)))
     }
 
+    /// Returns the members to remove that are still in the cluster.
     fn old_seats<'a>(&'a self, roster: &'a Roster) -> impl Iterator<Item = &'a Seat> {
         self.old.iter().filter_map(|id| roster.seat(*id))
     }
 
-    /// Checks that the cluster can take the new member. Returns the removal of an old one if that has to come first.
-    fn make_room(&self, roster: &Roster) -> Result<Option<Step>, ReplaceWaitReason> {
+    /// Returns the removal of an old member if the cluster can take the new member only after it. `None` means that the
+    /// cluster can take the new member now. An error means that it can't, and that no removal is safe.
+    fn removal_needed_first(&self, roster: &Roster) -> Result<Option<Step>, ReplaceWaitReason> {
         let old = self.old_seats(roster).next();
         let is_address_taken = old.is_some() && self.address == Address::Same;
-        if !is_address_taken && self.has_room(roster) {
+        if !is_address_taken && self.has_quorum_for_addition(roster) {
             return Ok(None);
         }
+
+        // An old member has to go first. That is allowed only if it is down.
         if let Some(running) = self.old_seats(roster).find(|old| old.presence != Presence::Down) {
-            return Err(if is_address_taken {
-                ReplaceWaitReason::StillRuns(running.member.id)
-            } else {
-                ReplaceWaitReason::TooFewVoters
-            });
+            if is_address_taken {
+                return Err(ReplaceWaitReason::StillRuns(running.member.id));
+            }
+            return Err(ReplaceWaitReason::TooFewVoters);
         }
-        let old = old.ok_or(ReplaceWaitReason::TooFewVoters)?.member.id;
-        if self.procedure == Procedure::Handover
-            && self.new.is_none()
-            && roster.members().any(|member| member.is_learner && !member.is_standby())
-        {
-            return Err(ReplaceWaitReason::OtherLearners(old));
+        let Some(old) = old else { return Err(ReplaceWaitReason::TooFewVoters) };
+        let old_id = old.member.id;
+
+        // A removal can't be undone, so the addition that follows it must be sure to succeed.
+        let will_add_learner = self.procedure == Procedure::Handover && self.new.is_none();
+        if will_add_learner && roster.members().any(|member| member.is_learner && !member.is_standby()) {
+            return Err(ReplaceWaitReason::OtherLearners(old_id));
         }
         // These voters are also a quorum of the cluster that has the new member in the old one's place.
         if roster.voters_up() < quorum(roster.voters().count()) {
-            return Err(ReplaceWaitReason::QuorumNeeds(old));
+            return Err(ReplaceWaitReason::QuorumNeeds(old_id));
         }
-        roster.removal(old).map(Some)
+
+        roster.removal(old_id).map(Some)
     }
 
-    fn has_room(&self, roster: &Roster) -> bool {
+    /// Returns whether enough voters are up to add the new member without removing an old one first.
+    fn has_quorum_for_addition(&self, roster: &Roster) -> bool {
         let voters = roster.voters().count();
         match self.procedure {
             // The new voter counts as down. A sole voter has no other way to grow.
@@ -239,11 +261,14 @@ impl Replacement {
 }
 
 impl Roster {
-    /// The removal of a member, if the voters that stay and are up are a quorum.
+    /// Returns the step that removes a member. Fails unless the voters that stay and are up are a quorum.
     pub fn removal(&self, id: MemberId) -> Result<Step, ReplaceWaitReason> {
-        let staying = || self.voters().filter(|voter| voter.member.id != id);
-        let up = staying().filter(|voter| voter.presence == Presence::Up).count();
-        if up >= quorum(staying().count()) { Ok(Step::Remove(id)) } else { Err(ReplaceWaitReason::QuorumNeeds(id)) }
+        let staying = self.voters().filter(|voter| voter.member.id != id).count();
+        let staying_up = self.voters().filter(|voter| voter.member.id != id && voter.presence == Presence::Up).count();
+        if staying_up < quorum(staying) {
+            return Err(ReplaceWaitReason::QuorumNeeds(id));
+        }
+        Ok(Step::Remove(id))
     }
 
     pub fn seat(&self, id: MemberId) -> Option<&Seat> {
@@ -263,6 +288,7 @@ impl Roster {
     }
 }
 
+/// Returns the size of a majority of `voters`.
 pub fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }

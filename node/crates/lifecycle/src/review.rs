@@ -27,6 +27,7 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 
+/// The handles that the review thread needs.
 pub struct Review {
     pub dir: MemberDir,
     pub store: CurrentStore,
@@ -53,19 +54,23 @@ impl Pause {
 impl Review {
     /// Starts the thread, which runs until the process ends.
     pub fn start(self) -> std::io::Result<()> {
-        let run = move || {
-            let mut log = WaitLog::default();
-            let mut pause = Pause::none();
-            loop {
-                if let Err(error) = self.round(&mut pause) {
-                    log.say("the data that was set aside can't be reviewed", error.to_string());
-                }
-                std::thread::sleep(TICK);
-            }
-        };
-        std::thread::Builder::new().name("review".into()).spawn(run).map(drop)
+        std::thread::Builder::new().name("review".into()).spawn(move || self.run())?;
+        Ok(())
     }
 
+    fn run(&self) -> ! {
+        let mut log = WaitLog::default();
+        let mut pause = Pause::none();
+        loop {
+            if let Err(error) = self.round(&mut pause) {
+                log.say("checking whether the data that was set aside is still needed failed", error.to_string());
+            }
+            std::thread::sleep(TICK);
+        }
+    }
+
+    /// Publishes the copies that are set aside. Once the pause has passed, it also reviews those that have no final
+    /// result yet.
     fn round(&self, pause: &mut Pause) -> Result<(), FileError> {
         self.dir.finish_discarding()?;
         let mut copies = publish(&self.dir, &self.state)?;
@@ -74,32 +79,45 @@ impl Review {
             *pause = Pause::none();
             return Ok(());
         }
-        if pause.since.elapsed() < pause.length || self.consensus.read_index_and_wait(BARRIER_TIMEOUT).is_err() {
+
+        if pause.since.elapsed() < pause.length {
             return Ok(());
         }
+        // The store must have all acknowledged writes, or a copy could seem to have more than the cluster.
+        if self.consensus.read_index_and_wait(BARRIER_TIMEOUT).is_err() {
+            return Ok(());
+        }
+
         let reviewed = copies.into_iter().try_for_each(|copy| self.review(copy));
+        // A failed review is followed by a pause too.
         pause.length = pause.backoff.advance();
         pause.since = Stopwatch::start();
-        reviewed.and_then(|()| publish(&self.dir, &self.state).map(drop))
+        reviewed?;
+
+        publish(&self.dir, &self.state)?;
+        Ok(())
     }
 
-    /// Call this after a read barrier.
+    /// Compares one copy with the store. It deletes the copy if the cluster has all its data, and otherwise saves the
+    /// result with the copy. Call it after a read barrier.
     fn review(&self, mut copy: SetAside) -> Result<(), FileError> {
-        let is_alarm_raised = || !self.alarms.list(AlarmType::Corrupt.into()).is_empty();
-        let was_alarm_raised = is_alarm_raised();
+        let was_alarm_raised = self.is_corrupt_alarm_raised();
         let Comparison { revision, coverage, is_transient } =
             coverage::compare(&copy.path, &self.store.get(), &self.dir.review_dir());
         copy.record.revision = revision.or(copy.record.revision);
-        match disposal::decide(Evidence {
+
+        let disposal = disposal::decide(Evidence {
             copy: copy.record.history.as_ref(),
             cluster: &self.membership.history(),
             coverage,
-            is_alarm_raised: was_alarm_raised || is_alarm_raised(),
-        }) {
+            is_alarm_raised: was_alarm_raised || self.is_corrupt_alarm_raised(),
+        });
+
+        match disposal {
             Disposal::Delete(proof) => {
                 self.dir.discard_copy(&copy, proof)?;
                 info!(
-                    "deleted the former data, since the cluster has all that can be read of it",
+                    "deleted the former data, since the cluster has everything that was readable in it",
                     path = copy.path,
                     "set-aside-for" = copy.record.reason,
                     at = revision.map(|revision| revision.to_string()).unwrap_or_default()
@@ -121,17 +139,27 @@ impl Review {
         }
         copy.save_record()
     }
+
+    fn is_corrupt_alarm_raised(&self) -> bool {
+        !self.alarms.list(AlarmType::Corrupt.into()).is_empty()
+    }
 }
 
-/// Tells `kuorum status` of the copies, and returns them.
+/// Publishes the copies that are set aside for `kuorum status`, and returns them.
 pub(crate) fn publish(dir: &MemberDir, state: &SharedMemberState) -> Result<Vec<SetAside>, FileError> {
     let copies = dir.set_aside()?;
-    let report = |SetAside { path, record }: &SetAside| SetAsideCopy {
-        path: std::path::absolute(pinned::name_of(path)).as_ref().unwrap_or(path).display().to_string(),
+    let reports = copies.iter().map(report_of).collect();
+    state.update(|state| state.set_aside = reports);
+    Ok(copies)
+}
+
+/// Describes a copy for `kuorum status`, with an absolute path if there is one.
+fn report_of(SetAside { path, record }: &SetAside) -> SetAsideCopy {
+    let absolute = std::path::absolute(pinned::name_of(path));
+    SetAsideCopy {
+        path: absolute.as_ref().unwrap_or(path).display().to_string(),
         reason: record.reason.clone(),
         revision: record.revision,
         coverage: record.coverage.clone(),
-    };
-    state.update(|state| state.set_aside = copies.iter().map(report).collect());
-    Ok(copies)
+    }
 }

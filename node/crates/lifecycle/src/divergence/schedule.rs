@@ -17,6 +17,7 @@ const ATTEMPTS_MAX: u32 = 5;
 /// After a comparison, the next waits so many times as long. It bounds the cost of a connection that comes and goes.
 const REST_FACTOR: u64 = 4;
 
+/// Tracks which connected members the leader has yet to compare.
 #[derive(Default)]
 pub struct Schedule {
     /// One entry for each connected member.
@@ -27,32 +28,46 @@ pub struct Schedule {
 
 struct Connection {
     age_ms: u64,
+    /// When this leader first saw the connection.
     seen_at_ms: u64,
+    /// Zero once a comparison has covered the member.
     attempts_left: u32,
 }
 
 impl Schedule {
-    /// Takes the age of the connection to each connected member. A member that does not lead passes none.
+    /// Updates the connections, given the age of the connection to each connected member. A member that does not lead
+    /// passes none.
     pub fn observe(&mut self, ages_ms: &BTreeMap<MemberId, u64>, now_ms: u64) {
+        // A connection that is younger than last time is a new one.
         self.connections.retain(|id, known| ages_ms.get(id).is_some_and(|age_ms| *age_ms >= known.age_ms));
+
         for (id, &age_ms) in ages_ms {
             let new = Connection { age_ms, seen_at_ms: now_ms, attempts_left: ATTEMPTS_MAX };
-            self.connections.entry(*id).or_insert(new).age_ms = age_ms;
+            let connection = self.connections.entry(*id).or_insert(new);
+            connection.age_ms = age_ms;
         }
     }
 
-    /// Whether no member has connected just now. The comparison for its connection comes first.
+    /// Returns false if a member has connected just now. The comparison for its connection comes before any other.
     pub fn is_settled(&self, now_ms: u64) -> bool {
         self.connections.values().all(|connection| connection.is_settled(now_ms))
     }
 
-    /// Whether to compare now. A retry waits for `pause_ms`, and a new connection for that long at most.
+    /// Returns whether the leader should compare the stores now. After the last comparison, a retry waits for
+    /// `pause_ms`, and a new connection for that long at most.
     pub fn is_due(&self, pause_ms: u64, now_ms: u64) -> bool {
-        let rest_ms = (self.last_ms.end - self.last_ms.start).saturating_mul(REST_FACTOR).min(pause_ms);
-        self.connections.values().filter(|connection| connection.is_due(now_ms)).any(|connection| {
-            let wait_ms = if connection.attempts_left == ATTEMPTS_MAX { rest_ms } else { pause_ms };
-            now_ms.saturating_sub(self.last_ms.end) >= wait_ms
-        })
+        let last_duration_ms = self.last_ms.end - self.last_ms.start;
+        let rest_ms = last_duration_ms.saturating_mul(REST_FACTOR).min(pause_ms);
+        let since_last_ms = now_ms.saturating_sub(self.last_ms.end);
+
+        for connection in self.connections.values().filter(|connection| connection.is_due(now_ms)) {
+            let is_first_attempt = connection.attempts_left == ATTEMPTS_MAX;
+            let wait_ms = if is_first_attempt { rest_ms } else { pause_ms };
+            if since_last_ms >= wait_ms {
+                return true;
+            }
+        }
+        false
     }
 
     /// Records the times of a comparison, and the members whose current data it has covered.
@@ -70,6 +85,7 @@ impl Schedule {
 }
 
 impl Connection {
+    /// Returns whether the member has yet to be compared, and has been connected long enough for that.
     fn is_due(&self, now_ms: u64) -> bool {
         self.attempts_left > 0 && self.is_settled(now_ms)
     }

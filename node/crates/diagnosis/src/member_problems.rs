@@ -239,8 +239,8 @@ pub(crate) fn corruption_advice(status: &ClusterStatusResponse) -> String {
         )
     } else if status.members.iter().all(|member| member.is_reachable) {
         format!(
-            "wait while the member repairs its values from the others; {rebuild}; if the repair makes no progress and \
-             no member has a good copy, {last_resort}"
+            "wait while the member repairs its values from the others, unless it reports that it can't write them; \
+             {rebuild}; if the repair makes no progress and no member has a good copy, {last_resort}"
         )
     } else {
         format!(

@@ -5,7 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use kuorum_base::metrics;
-use kuorum_maintenance::background::scrub::{Findings, key_text};
+use kuorum_maintenance::background::scrub::{Findings, RepairFailure, key_text};
 use kuorum_proto::kuorum::v1::EntryState;
 use kuorum_store::storage::CorruptValue;
 use kuorum_wal::Index;
@@ -17,6 +17,8 @@ const NAMED_KEY_CHARS_MAX: usize = 256;
 /// The most values that the status names before a repair has failed. Until then nobody has to act on a key.
 const EXAMPLE_VALUES_MAX: usize = 3;
 pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";
+const REPAIR_WRITE_FAILURE_TEXT: &str = "the repair can't write the good copies to this member's disk, so waiting does \
+    not help: free some disk space if the disk is full, or else replace the disk (the member's log has the error)";
 
 /// What this member knows about its own corruption, and whether it is about to exit.
 #[derive(Default)]
@@ -175,6 +177,9 @@ fn describe_findings(findings: &Findings) -> String {
         let names_max = if findings.repair_failure.is_some() { NAMED_VALUES_MAX } else { EXAMPLE_VALUES_MAX };
         texts.push(format!("corrupt values of the keys {}", list_keys(&findings.values, names_max)));
     }
+    if findings.repair_failure == Some(RepairFailure::Storage) {
+        texts.push(REPAIR_WRITE_FAILURE_TEXT.to_owned());
+    }
     texts.join("; ")
 }
 
@@ -200,5 +205,27 @@ impl Announcement<'_> {
 impl Drop for Announcement<'_> {
     fn drop(&mut self) {
         self.0.announcements.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn corruption_after(condition: &Condition, repair_failure: Option<RepairFailure>) -> String {
+        condition.set_findings(&Findings { repair_failure, ..Findings::default() });
+        condition.corruption()
+    }
+
+    #[test]
+    fn the_status_names_a_repair_that_cannot_write_and_its_remedy() {
+        let condition = Condition::default();
+
+        let text = corruption_after(&condition, Some(RepairFailure::Storage));
+        assert!(text.contains("can't write the good copies"), "{text}");
+        assert!(text.contains("free some disk space") && text.contains("replace the disk"), "{text}");
+
+        assert_eq!(corruption_after(&condition, Some(RepairFailure::NoCopy)), "");
+        assert_eq!(corruption_after(&condition, None), "");
     }
 }

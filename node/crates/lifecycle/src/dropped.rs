@@ -13,7 +13,7 @@ use crate::replacement::quorum;
 /// For how long connected voters may be electing a leader, and still count as serving.
 const ELECTION_MS_MAX: u64 = 10_000;
 
-/// What a dropped member does.
+/// The decision of a dropped member: to go on serving, or not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dropped {
     /// The member had a quorum, and stays in Raft.

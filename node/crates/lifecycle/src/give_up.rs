@@ -51,7 +51,7 @@ enum Promise {
     Durable,
 }
 
-/// What has happened to a blocked entry.
+/// An input to the state machine of a blocked entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// Apply has tried the entry in vain, or has stopped before it for the promise.
@@ -91,7 +91,7 @@ pub enum WriteFailure {
     Other,
 }
 
-/// What the apply thread does next about a blocked entry.
+/// The apply thread's next step for a blocked entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// Pause, and then ask the others how far they have come.

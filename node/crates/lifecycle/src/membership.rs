@@ -41,7 +41,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How often a member that has a leader asks the peers that are not connected.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a member knows about its own membership when a peer refuses its connection.
+/// A member's view of its own membership when a peer refuses its connection.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnMembership {
     /// Whether a quorum has ever recorded its data directory.
@@ -362,7 +362,7 @@ impl MembershipWatch {
     fn find_membership_status(&self, config: &Config, last_poll: &mut Stopwatch) -> Option<MembershipStatus> {
         let data = self.own_data();
         let has_leader = self.refresh_has_leader();
-        // The leader is required, since a member that has just joined lists nobody yet, and may be removed all the same.
+        // A leader is needed too: a member that has just joined lists nobody yet, and may be removed all the same.
         let is_fully_connected = has_leader && !self.0.members.list().iter().any(|member| self.is_absent(member.id));
         if is_fully_connected {
             self.forget_drop();

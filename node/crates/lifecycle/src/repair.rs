@@ -52,7 +52,7 @@ pub enum Miss {
     Silence,
 }
 
-/// What a fetch does after a miss.
+/// The next step of a fetch after a miss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Next {
     /// Ask again after [`POLL_MS`].

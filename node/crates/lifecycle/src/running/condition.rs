@@ -20,7 +20,7 @@ pub(super) const ALARM_TEXT: &str = "the alarm CORRUPT names this member";
 const REPAIR_WRITE_FAILURE_TEXT: &str = "the repair can't write the good copies to this member's disk, so waiting does \
     not help: free some disk space if the disk is full, or else replace the disk (the member's log has the error)";
 
-/// What this member knows about its own corruption, and whether it is about to exit.
+/// This member's known corruption, and whether it is about to exit.
 #[derive(Default)]
 pub struct Condition {
     // A lock, since the scrub, apply and auto-join threads write, and every I/O worker may read. It is held only for a

@@ -1,5 +1,5 @@
-//! Carries out the decisions of [`crate::give_up`] on the apply thread, and reports to peers how far this member has come
-//! with an entry.
+//! Carries out the decisions of [`crate::give_up`] on the apply thread, and reports to peers how far this member has
+//! come with an entry.
 
 use std::sync::Arc;
 use std::time::Duration;

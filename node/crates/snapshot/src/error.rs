@@ -25,7 +25,7 @@ pub enum RestoreError {
     Wal(String),
     /// The WAL of a database is somewhere else, or this process may not read it.
     NoWal(String),
-    /// An entry that the database lacks is a transaction that this release refuses.
+    /// An entry that is only in the WAL is a transaction that this release refuses.
     UnsupportedTxn { index: Index },
     /// The backups in a directory do not reach the restore point.
     Backups(String),
@@ -43,7 +43,7 @@ pub enum RestoreError {
     InvalidUsers,
     /// A record is not valid for its bucket.
     InvalidRecord { bucket: &'static str, key: Bytes },
-    /// The plugins and the quota are damaged, or of a newer build. The rest may be sound.
+    /// The plugins and the quota are corrupt, or of a newer build. The rest may be intact.
     Policy(String),
     /// A key exceeds Kuorum's limit. etcd accepts longer keys.
     LongKey { key: Bytes },
@@ -64,7 +64,7 @@ impl RestoreError {
         Self::InvalidRecord { bucket, key: Bytes::copy_from_slice(key) }
     }
 
-    /// The finding about the backups that were restored.
+    /// Returns what this error shows about the backups that were restored.
     pub fn fault_kind(&self) -> FaultKind {
         match self {
             Self::Open(error) | Self::File(BoltReadError::Io { source: error, .. }) => FaultKind::of_read(error),
@@ -75,7 +75,7 @@ impl RestoreError {
         }
     }
 
-    /// Whether the source is corrupt. With any other error, another attempt may succeed.
+    /// Returns true if the source is corrupt. With any other error, another attempt may succeed.
     pub fn is_corruption(&self) -> bool {
         match self {
             Self::File(error) => matches!(error, BoltReadError::File { .. } | BoltReadError::Page { .. }),
@@ -126,39 +126,40 @@ impl fmt::Display for RestoreError {
             Self::NoWal(reason) => write!(f, "the database's WAL is missing: {reason}"),
             Self::UnsupportedTxn { index } => write!(
                 f,
-                "entry {index} of the WAL is a transaction that deletes a key and writes it, which Kuorum can't apply: \
-                 start etcd once more and stop it, so that the database has the entry"
+                "entry {index} of etcd's WAL is a transaction that deletes and writes the same key, which Kuorum can't \
+                 apply: start etcd once more and stop it, so that etcd applies the entry"
             ),
             Self::Backups(reason) => f.write_str(reason),
             Self::Increment { id, fault } => write!(f, "increment {id}: {fault}"),
             Self::Outpaced(reason) => f.write_str(reason),
             Self::NoHash => write!(
                 f,
-                "the file has no hash at its end: it was cut short, or copied from a data directory; --skip-hash-check \
-                 takes it all the same"
+                "the file has no hash at its end, so it is truncated or was copied from a data directory; for such a \
+                 copy, add --skip-hash-check"
             ),
             Self::NotEtcd => {
-                write!(f, "a bbolt database, but not etcd's: take a file that snapshot save has written")
+                write!(f, "the file is a bbolt database, but not etcd's: use a file from `kuorum snapshot save`")
             }
             Self::NewerVersion { version } => {
-                write!(f, "its storage version is {version}, which this release does not know: use a newer one")
+                write!(f, "the etcd storage version is {version}, which this release does not know: use a newer Kuorum")
             }
             Self::InvalidUsers => write!(
                 f,
-                "a user or a role in it has a name that is no text of 1 to {} bytes: delete it there, and save again",
+                "the name of a user or a role is not valid text of 1 to {} bytes: delete that user or role in the \
+                 source cluster, and save a new snapshot",
                 kuorum_state::auth::NAME_BYTES_MAX
             ),
             Self::InvalidRecord { bucket, key } => {
                 let key = &key[..key.len().min(KEY_BYTES_SHOWN)];
-                write!(f, "record {} of bucket {bucket} can't be read: take another snapshot", key.escape_ascii())
+                write!(f, "record {} of bucket {bucket} can't be read: use another snapshot", key.escape_ascii())
             }
             Self::Policy(reason) => {
                 write!(f, "{reason}, or restore the data alone with --restore-without-policy")
             }
             Self::LongKey { key } => write!(
                 f,
-                "a key in it has {} bytes, and Kuorum takes at most {KEY_BYTES_MAX}: delete it there, compact, and \
-                 save again; it begins with {}",
+                "a key has {} bytes, and Kuorum allows at most {KEY_BYTES_MAX}: delete the key in etcd, compact, and \
+                 save a new snapshot; the key begins with {}",
                 key.len(),
                 key[..KEY_BYTES_SHOWN].escape_ascii()
             ),
@@ -167,15 +168,15 @@ impl fmt::Display for RestoreError {
             }
             Self::RevisionsExhausted { revision } => write!(
                 f,
-                "its revision is {revision}, which leaves too few for writes; an earlier --bump-revision was too \
-                 large: take a snapshot from before that, or copy the keys into a new cluster with `etcdctl \
-                 make-mirror`"
+                "the data is at revision {revision}, which leaves too few revisions for writes; an earlier \
+                 --bump-revision was too large: use a snapshot from before that bump, or copy the keys into a new \
+                 cluster with `etcdctl make-mirror`"
             ),
-            Self::Mismatch => write!(f, "the restored store differs from it; check the disk, and try again"),
+            Self::Mismatch => write!(f, "the restored store differs from its source; check the disk, and try again"),
             Self::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
             Self::Storage(error @ StorageError::TooNew { .. }) => error.fmt(f),
             Self::Storage(error) => {
-                write!(f, "no store can be made of it: {error}; check the new store's disk")
+                write!(f, "the restored store can't be built: {error}; check the disk of the data directory")
             }
         }
     }

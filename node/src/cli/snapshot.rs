@@ -98,7 +98,7 @@ pub(super) struct VerifyFlags {
 
 impl VerifyFlags {
     pub(super) fn keys(&self) -> Result<DecryptionKeys> {
-        DecryptionKeys::read(self.identity.as_deref()).map_err(anyhow::Error::msg)
+        Ok(DecryptionKeys::read(self.identity.as_deref())?)
     }
 
     pub(super) fn work_dir(&self) -> PathBuf {

@@ -101,7 +101,7 @@ async fn a_new_key_alone_opens_the_newest_state() {
     eventually!(restore().out.contains(&format!("\"revision\":{newest}")), "{:?}", restore());
     member.kill();
     let refused = run_with(&[], &["backup", "verify", target.path(), "--identity", key.path().to_str().unwrap()]);
-    assert!(refused.err.contains("put that key into the file") && !refused.err.contains("delete"), "{refused:?}");
+    assert!(refused.err.contains("add the age secret key") && !refused.err.contains("delete"), "{refused:?}");
 }
 
 #[tokio::test]

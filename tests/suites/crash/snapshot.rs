@@ -182,9 +182,9 @@ async fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     flipped[9_000] ^= 1;
     let files: [(&str, &[u8], &str); 4] = [
         ("flipped", &flipped, "SHA-256"),
-        ("short", &whole[..9_000], "cut short"),
+        ("short", &whole[..9_000], "truncated"),
         ("no-hash", &whole[..whole.len() - 32], "--skip-hash-check"),
-        ("foreign", b"hello", "no bbolt database"),
+        ("foreign", b"hello", "not an etcd snapshot"),
     ];
     for (name, bytes, says) in files {
         let path = source.home().join(name);

@@ -128,7 +128,7 @@ async fn a_policy_passes_through_etcdutl_and_is_stale_once_etcd_has_written() {
     std::fs::write(&file, bytes).unwrap();
     let corrupt = restore(&Member::new(&Subject::kuorum(), &[]), &file, &["--skip-hash-check"]);
     assert!(corrupt.err.contains("fails its hash check"), "{corrupt:?}");
-    assert!(corrupt.code != 0 && corrupt.err.lines().last().unwrap().contains("damaged"), "{corrupt:?}");
+    assert!(corrupt.code != 0 && corrupt.err.lines().last().unwrap().contains("are corrupt"), "{corrupt:?}");
     assert!(corrupt.err.contains("--restore-without-policy"), "{corrupt:?}");
     assert_eq!(policy_of(&file, &["--skip-hash-check", "--without-policy"])["state"], "skipped");
 }

@@ -214,7 +214,7 @@ fn check_plaintext(source: impl Read, keys: &DecryptionKeys) -> Result<(), Downl
     match read {
         Ok(_) => hash.check().map_err(|reason| DownloadError::Unreadable(Fault::corrupt(reason))),
         // Other backups may need no key.
-        Err(error) if encryption::lacks_key(&error) => Err(DownloadError::Unreadable(Fault::of_read(&error))),
+        Err(error) if encryption::is_key_missing(&error) => Err(DownloadError::Unreadable(Fault::of_read(&error))),
         Err(error) => Err(DownloadError::of_copy(error)),
     }
 }

@@ -83,7 +83,7 @@ pub fn request_of(from: &RestoreConfig, flag_style: FlagStyle) -> RestoreRequest
 }
 
 pub fn keys_of(from: &RestoreConfig, flag_style: FlagStyle) -> Result<DecryptionKeys> {
-    let keys = DecryptionKeys::read(from.identity.as_deref()).map_err(anyhow::Error::msg)?;
+    let keys = DecryptionKeys::read(from.identity.as_deref())?;
     Ok(keys.named_by(flag_style.flag("identity")))
 }
 

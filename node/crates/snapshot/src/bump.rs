@@ -2,7 +2,7 @@
 //!
 //! A recovery takes one step of [`NOTIFY_BUMP`] revisions, and *extra* steps to pass those of earlier recoveries. The
 //! steps are coarse for two reasons. The other side may have written more than anybody knows. And members that restore
-//! side by side must agree, although each lists the backups at another moment.
+//! side by side must agree, although each lists the backups at another time.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_config::NOTIFY_BUMP;
@@ -11,7 +11,8 @@ use kuorum_state::cluster::ClusterId;
 /// The most extra steps that are tried to recognize a cluster id.
 const STEPS_MAX: u64 = 1_000;
 
-/// The extra revisions of a recovery from `revision`. It then begins at least half a step above `highest_known`.
+/// Returns the extra revisions of a recovery from `revision`. With them, the recovered cluster begins at least half a
+/// step above `highest_known`.
 pub fn extra(revision: i64, highest_known: i64) -> u64 {
     if highest_known <= revision || is_enabled(Failpoint::ConstantBump) {
         return 0;
@@ -20,13 +21,13 @@ pub fn extra(revision: i64, highest_known: i64) -> u64 {
     steps * NOTIFY_BUMP
 }
 
-/// The id of a restored cluster, from the one that it would have without extra revisions. So members that disagree on
-/// those refuse each other.
+/// Derives the id of a restored cluster from the id `base` that it would have without extra revisions. So members that
+/// disagree on the extra revisions refuse each other.
 pub fn cluster_id(base: ClusterId, extra: u64) -> ClusterId {
     if extra == 0 { base } else { base.restored([extra, 0, 1]) }
 }
 
-/// The extra revisions of a cluster that comes from the same restore as `base`. `None` for any other cluster.
+/// Returns the extra revisions of a cluster that comes from the same restore as `base`. `None` for any other cluster.
 pub fn extra_of(cluster: ClusterId, base: ClusterId) -> Option<u64> {
     (0..=STEPS_MAX).map(|steps| steps * NOTIFY_BUMP).find(|extra| cluster_id(base, *extra) == cluster)
 }
@@ -43,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_id_tells_its_extra_revisions() {
+    fn a_cluster_id_shows_its_extra_revisions() {
         let raised = cluster_id(ClusterId(7), 3 * NOTIFY_BUMP);
         assert_eq!([7, 8].map(|base| extra_of(raised, ClusterId(base))), [Some(3 * NOTIFY_BUMP), None]);
     }

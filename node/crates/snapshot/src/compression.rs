@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use bytes::Buf as _;
 use parking_lot::Mutex;
 
-pub const MAGIC: &[u8; 8] = b"KUORUMZ1";
+pub(crate) const MAGIC: &[u8; 8] = b"KUORUMZ1";
 /// The content of each block but the last. A block holds a large value whole, so it compresses as well as in the store.
 const BLOCK_BYTES: usize = 1 << 20;
 const HEADER_BYTES: usize = 8;
@@ -40,34 +40,46 @@ pub struct CompressedFile {
     /// The offset and the stored length of each block.
     blocks: Vec<(u64, usize)>,
     /// The length of the content.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The number and the content of the blocks that were read last, the latest first.
     // A lock, since a restore reads on another thread.
     cached: Mutex<VecDeque<(usize, Vec<u8>)>>,
 }
 
 impl CompressedFile {
+    /// Finds all blocks of a file by their headers. Fails with `InvalidData` if a header is corrupt.
     pub(crate) fn open(file: File) -> io::Result<Self> {
-        let (mut blocks, mut bytes, mut offset, end) = (Vec::new(), 0, MAGIC.len() as u64, file.metadata()?.len());
-        while offset < end {
+        let file_bytes = file.metadata()?.len();
+        let mut blocks = Vec::new();
+        let mut content_bytes = 0;
+        let mut offset = MAGIC.len() as u64;
+
+        while offset < file_bytes {
             let mut header = [0; HEADER_BYTES];
             file.read_exact_at(&mut header, offset)?;
             let mut header = &header[..];
-            let (stored, length) = (header.get_u32_le() as usize, header.get_u32_le() as usize);
-            let follows_full_blocks = bytes == blocks.len() as u64 * BLOCK_BYTES as u64;
-            if !follows_full_blocks || length > BLOCK_BYTES || stored > 2 * BLOCK_BYTES {
+            let stored_bytes = header.get_u32_le() as usize;
+            let block_bytes = header.get_u32_le() as usize;
+
+            // A read finds its block by division, so only the last block may be short.
+            let follows_full_blocks = content_bytes == blocks.len() as u64 * BLOCK_BYTES as u64;
+            if !follows_full_blocks || block_bytes > BLOCK_BYTES || stored_bytes > 2 * BLOCK_BYTES {
                 return Err(corrupt());
             }
-            blocks.push((offset + HEADER_BYTES as u64, stored));
-            (offset, bytes) = (offset + (HEADER_BYTES + stored) as u64, bytes + length as u64);
+
+            blocks.push((offset + HEADER_BYTES as u64, stored_bytes));
+            offset += (HEADER_BYTES + stored_bytes) as u64;
+            content_bytes += block_bytes as u64;
         }
-        Ok(Self { file, blocks, bytes, cached: Mutex::default() })
+        Ok(Self { file, blocks, bytes: content_bytes, cached: Mutex::default() })
     }
 
-    /// Fills `out` from this offset of the content.
+    /// Fills `out` from this offset of the content. Fails with `UnexpectedEof` if the content ends before that.
     pub(crate) fn read_exact_at(&self, mut out: &mut [u8], offset: u64) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(|_| ErrorKind::UnexpectedEof)?;
-        let (mut number, mut within) = (offset / BLOCK_BYTES, offset % BLOCK_BYTES);
+        let mut number = offset / BLOCK_BYTES;
+        let mut offset_in_block = offset % BLOCK_BYTES;
+
         let mut cached = self.cached.lock();
         while !out.is_empty() {
             let position = cached.iter().position(|(cached, _)| *cached == number);
@@ -75,14 +87,20 @@ impl CompressedFile {
                 Some((_, block)) => block,
                 None => self.read_block(number)?,
             };
-            out.write(block.get(within..).ok_or(ErrorKind::UnexpectedEof)?).map(drop)?;
+
+            // A write to a slice copies as much as fits, and leaves in `out` the part that is still to be filled.
+            let content = block.get(offset_in_block..).ok_or(ErrorKind::UnexpectedEof)?;
+            out.write(content).map(drop)?;
+
             cached.push_front((number, block));
             cached.truncate(CACHED_BLOCKS_MAX);
-            (number, within) = (number + 1, 0);
+            number += 1;
+            offset_in_block = 0;
         }
         Ok(())
     }
 
+    /// Reads a block from the file, and decompresses it.
     fn read_block(&self, number: usize) -> io::Result<Vec<u8>> {
         let (offset, stored_bytes) = *self.blocks.get(number).ok_or(ErrorKind::UnexpectedEof)?;
         let mut stored = vec![0; stored_bytes];
@@ -92,7 +110,7 @@ impl CompressedFile {
 }
 
 fn corrupt() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "its compressed copy is corrupt")
+    io::Error::new(ErrorKind::InvalidData, "the temporary compressed copy of the backup is corrupt")
 }
 
 #[cfg(test)]

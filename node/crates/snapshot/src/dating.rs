@@ -23,7 +23,7 @@ pub struct DatedRevisions {
 }
 
 impl DatedRevisions {
-    /// How long before `at_ms` they may have been written.
+    /// Returns how long before `at_ms` the revisions may have been written. 0 if their time is exact.
     pub fn uncertainty_ms(&self) -> u64 {
         if self.may_be_late { self.at_ms.saturating_sub(self.floor_ms) } else { 0 }
     }
@@ -37,17 +37,22 @@ pub(crate) enum TimeEvent {
 }
 
 impl TimeEvent {
+    /// Returns the event that a command stands for. `None` if the command says nothing about time.
     pub(crate) fn of(command: &Command) -> Option<Self> {
         if let Command::Mark(mark) = command {
             return Some(Self::Mark { at_ms: mark.at_ms });
         }
-        matches!(command, Command::MemberAttributes(_)).then_some(Self::MemberStart)
+        if matches!(command, Command::MemberAttributes(_)) {
+            return Some(Self::MemberStart);
+        }
+        None
     }
 }
 
+/// Collects the times of revisions, and marks those that may be too late.
 pub(crate) struct Dating {
     /// Ascending in revision.
-    pub records: Vec<DatedRevisions>,
+    pub(crate) records: Vec<DatedRevisions>,
     /// The time of the last mark, or else of the full backup.
     floor_ms: u64,
     /// The writer is taken to be catching up until this time.
@@ -59,27 +64,35 @@ impl Dating {
         Self { records: Vec::new(), floor_ms: full_backup_ms, late_until_ms: 0 }
     }
 
+    /// Records that the revisions from `first` on were applied at `at_ms`.
     pub(crate) fn add_write(&mut self, first: Revision, at_ms: u64) {
         let floor_ms = self.floor_ms;
-        if self.records.last().is_none_or(|last| (last.at_ms, last.floor_ms) != (at_ms, floor_ms)) {
-            self.records.push(DatedRevisions { first, at_ms, floor_ms, may_be_late: at_ms <= self.late_until_ms });
+        if let Some(last) = self.records.last()
+            && last.at_ms == at_ms
+            && last.floor_ms == floor_ms
+        {
+            // The last record covers these revisions too.
+            return;
         }
+        self.records.push(DatedRevisions { first, at_ms, floor_ms, may_be_late: at_ms <= self.late_until_ms });
     }
 
+    /// Records an event that the writer applied at `applied_ms`, and marks the writes that it shows to be late.
     pub(crate) fn add_event(&mut self, event: TimeEvent, applied_ms: u64) {
         match event {
-            TimeEvent::MemberStart => self.doubt_after(applied_ms.saturating_sub(START_MS_MAX)),
+            TimeEvent::MemberStart => self.mark_late_after(applied_ms.saturating_sub(START_MS_MAX)),
             TimeEvent::Mark { at_ms } => {
                 self.floor_ms = at_ms;
                 if applied_ms.saturating_sub(at_ms) > LAG_MS_MAX {
-                    self.doubt_after(at_ms);
+                    self.mark_late_after(at_ms);
                     self.late_until_ms = applied_ms.saturating_add(LAG_MS_MAX);
                 }
             }
         }
     }
 
-    fn doubt_after(&mut self, after_ms: u64) {
+    /// Marks the newest records as possibly late, back to `after_ms` or to a record that is marked already.
+    fn mark_late_after(&mut self, after_ms: u64) {
         for record in self.records.iter_mut().rev() {
             if record.at_ms <= after_ms || record.may_be_late {
                 break;

@@ -12,7 +12,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use age::secrecy::ExposeSecret as _;
@@ -43,6 +43,7 @@ pub struct FileKey {
 }
 
 impl FileKey {
+    /// Parses the line that `Display` writes. `None` for any other line.
     fn parse(line: &str) -> Option<Self> {
         let (share, hex) = line.strip_prefix(FILE_KEY_PREFIX)?.split_once(' ')?;
         let key = u128::from_str_radix(hex, 16).ok()?.to_be_bytes();
@@ -50,7 +51,7 @@ impl FileKey {
     }
 }
 
-/// The line that [`DecryptionKeys::parse`] reads.
+/// Writes the line that [`DecryptionKeys::parse`] reads.
 impl fmt::Display for FileKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{FILE_KEY_PREFIX}{} {:032x}", self.share, u128::from_be_bytes(*self.key.expose_secret()))
@@ -67,40 +68,92 @@ pub struct DecryptionKeys {
     flag: Option<String>,
 }
 
+/// Why an identity file can't be used. The text never quotes a key.
+#[derive(Debug)]
+pub enum KeyFileError {
+    Unreadable { path: PathBuf, source: io::Error },
+    Invalid { path: PathBuf, source: InvalidKeys },
+}
+
+/// Why a text is not a list of secret keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum InvalidKeys {
+    /// The text is an encrypted file of age.
+    Encrypted,
+    /// The line with this number, counted from 1, is not a key.
+    NotAKey {
+        line: usize,
+    },
+    Empty,
+}
+
+impl fmt::Display for KeyFileError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreadable { path, source } => write!(f, "{}: {source}", path.display()),
+            Self::Invalid { path, source } => write!(f, "{}: {source}", path.display()),
+        }
+    }
+}
+
+impl std::error::Error for KeyFileError {}
+
+impl fmt::Display for InvalidKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Encrypted => f.write_str("the key file is encrypted itself: decrypt it with age -d first"),
+            Self::NotAKey { line } => {
+                write!(f, "line {line} is not an age secret key: use the file that age-keygen wrote")
+            }
+            Self::Empty => f.write_str("there is no secret key in the file: use the file that age-keygen wrote"),
+        }
+    }
+}
+
+impl std::error::Error for InvalidKeys {}
+
 impl DecryptionKeys {
-    /// Reads an identity file, if one is given. The error is a message that names the file.
-    pub fn read(path: Option<&Path>) -> Result<Self, String> {
+    /// Reads an identity file, which has age's secret keys. Without a path, returns an empty set of keys.
+    pub fn read(path: Option<&Path>) -> Result<Self, KeyFileError> {
         let Some(path) = path else { return Ok(Self::default()) };
-        let text = files::named::read_text(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        Self::parse(&text).map_err(|error| format!("{}: {error}", path.display()))
+        let text = files::named::read_text(path)
+            .map_err(|source| KeyFileError::Unreadable { path: path.to_owned(), source })?;
+        Self::parse(&text).map_err(|source| KeyFileError::Invalid { path: path.to_owned(), source })
     }
 
-    /// Parses identities or file keys, one per line. Lines that begin with `#` are comments. The error never quotes a
-    /// key.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Parses identities or file keys, one per line. Lines that begin with `#` are comments.
+    pub fn parse(text: &str) -> Result<Self, InvalidKeys> {
         let mut keys = Self::default();
-        let lines = (1_usize..).zip(text.lines().map(str::trim));
-        for (number, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
+        for (index, line) in text.lines().enumerate() {
+            let line = line.trim();
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+
             if let Ok(identity) = line.to_ascii_uppercase().parse() {
                 keys.identities.push(identity);
             } else if let Some(FileKey { share, key }) = FileKey::parse(line) {
                 keys.file_keys.insert(share, key);
             } else if line.starts_with("age-encryption.org/") || line.starts_with("-----BEGIN AGE") {
-                return Err("the file is encrypted itself: decrypt it with age -d first".to_owned());
+                return Err(InvalidKeys::Encrypted);
             } else {
-                return Err(format!("line {number} is no secret key of age, which age-keygen makes"));
+                return Err(InvalidKeys::NotAKey { line: index + 1 });
             }
         }
-        if keys.is_empty() { Err("there is no secret key in the file".to_owned()) } else { Ok(keys) }
+
+        if keys.is_empty() {
+            return Err(InvalidKeys::Empty);
+        }
+        Ok(keys)
     }
 
-    /// Names the flag that takes an identity file, for the error without one.
+    /// Sets the flag that takes an identity file. The error for an encrypted file names it if no key was given.
     #[must_use]
     pub fn named_by(self, flag: String) -> Self {
         Self { flag: Some(flag), ..self }
     }
 
-    /// The keys of single files, one per line.
+    /// Parses the keys of single files, one per line. Other lines are ignored.
     pub fn of_files(lines: &str) -> Self {
         let file_keys = lines.lines().filter_map(FileKey::parse).map(|file| (file.share, file.key)).collect();
         Self { file_keys, ..Self::default() }
@@ -112,6 +165,7 @@ impl DecryptionKeys {
 }
 
 impl age::Identity for DecryptionKeys {
+    /// Returns the file key for a stanza of a file's header. `None` if none of the keys fits that stanza.
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<format::FileKey, DecryptError>> {
         match stanza.args.first().and_then(|share| self.file_keys.get(share)) {
             Some(key) => Some(Ok(copy(key))),
@@ -120,7 +174,7 @@ impl age::Identity for DecryptionKeys {
     }
 }
 
-/// Encrypts a file piece by piece.
+/// Encrypts a file chunk by chunk.
 pub struct Encryptor {
     stream: StreamWriter<SharedBuffer>,
     output: SharedBuffer,
@@ -130,11 +184,13 @@ impl Encryptor {
     /// Begins a file, and returns its key too. Panics without a recipient.
     pub fn new(recipients: &[Recipient]) -> (Self, FileKey) {
         let capture = KeyCapture { recipients, key: OnceCell::new() };
+        let encryptor = age::Encryptor::with_recipients(std::iter::once(&capture as &dyn age::Recipient))
+            .expect("X25519 recipients can be combined");
+
         let output = SharedBuffer::default();
-        let encryptor = age::Encryptor::with_recipients(std::iter::once(&capture as &dyn age::Recipient));
-        let stream = encryptor.expect("X25519 recipients can be combined").wrap_output(output.clone());
+        let stream = encryptor.wrap_output(output.clone()).expect("writing to memory can't fail");
         let key = capture.key.into_inner().expect("there is a recipient");
-        (Self { stream: stream.expect("writing to memory can't fail"), output }, key)
+        (Self { stream, output }, key)
     }
 
     /// Takes the next plaintext. Returns the bytes of the file that are ready, which may be none.
@@ -207,14 +263,15 @@ impl Plaintext {
         if !head.starts_with(FIRST_LINE) {
             return Ok(Self::Unencrypted(file));
         }
+
         file.rewind()?;
         let mut stream = decrypt(&head, file, keys)?;
         // Seeking to the end authenticates the last chunk, which detects truncation.
-        let bytes = stream.seek(SeekFrom::End(0)).map_err(reworded)?;
+        let bytes = stream.seek(SeekFrom::End(0)).map_err(unify_corruption)?;
         Ok(Self::Decrypted { stream: Box::new(Mutex::new(stream)), bytes })
     }
 
-    /// The length of the plaintext.
+    /// Returns the length of the plaintext.
     pub fn bytes(&self) -> io::Result<u64> {
         match self {
             Self::Unencrypted(file) => Ok(file.metadata()?.len()),
@@ -227,14 +284,16 @@ impl Plaintext {
         match self {
             Self::Unencrypted(file) => file.read_at(out, offset),
             Self::Compressed(file) => {
-                let length =
-                    usize::try_from(file.bytes.saturating_sub(offset)).map_or(out.len(), |left| left.min(out.len()));
-                file.read_exact_at(&mut out[..length], offset).map(|()| length)
+                let remaining_bytes = usize::try_from(file.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
+                let length = remaining_bytes.min(out.len());
+                file.read_exact_at(&mut out[..length], offset)?;
+                Ok(length)
             }
             Self::Decrypted { bytes, .. } if offset >= *bytes => Ok(0),
             Self::Decrypted { stream, .. } => {
                 let mut stream = stream.lock();
-                stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read(out)).map_err(reworded)
+                stream.seek(SeekFrom::Start(offset)).map_err(unify_corruption)?;
+                stream.read(out).map_err(unify_corruption)
             }
         }
     }
@@ -252,19 +311,27 @@ impl Plaintext {
             }
             Self::Decrypted { stream, .. } => {
                 let mut stream = stream.lock();
-                stream.seek(SeekFrom::Start(offset)).and_then(|_| stream.read_exact(out)).map_err(reworded)
+                stream.seek(SeekFrom::Start(offset)).map_err(unify_corruption)?;
+                stream.read_exact(out).map_err(unify_corruption)
             }
         }
     }
 }
 
-/// The plaintext of a stream that may be encrypted. Fails like [`Plaintext::open`].
+/// Returns a reader of the plaintext of a stream that may be encrypted.
+///
+/// # Errors
+/// `InvalidData` if no key decrypts the stream, or if its header is corrupt.
 pub fn plaintext_of<'a>(mut source: impl Read + 'a, keys: &DecryptionKeys) -> io::Result<Box<dyn Read + 'a>> {
     let head = read_head(&mut source)?;
     let whole = io::Cursor::new(head.clone()).chain(source);
-    Ok(if head.starts_with(FIRST_LINE) { Box::new(decrypt(&head, whole, keys)?) } else { Box::new(whole) })
+    if !head.starts_with(FIRST_LINE) {
+        return Ok(Box::new(whole));
+    }
+    Ok(Box::new(decrypt(&head, whole, keys)?))
 }
 
+/// Reads the first bytes of a stream, enough for the longest header that is accepted.
 fn read_head(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     source.take(HEADER_BYTES_MAX).read_to_end(&mut head)?;
@@ -273,10 +340,12 @@ fn read_head(source: &mut dyn Read) -> io::Result<Vec<u8>> {
 
 /// Begins to decrypt `source`, whose first bytes are `head`.
 fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result<StreamReader<BufReader<R>>> {
-    let is_mac = |line: &[u8]| line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n");
-    if !head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX).any(is_mac) {
+    // age has no bound on the header, so it gets only a header that ends within ours.
+    let mut lines = head.split_inclusive(|byte| *byte == b'\n').take(HEADER_LINES_MAX);
+    if !lines.any(is_mac_line) {
         return Err(corrupt());
     }
+
     let decrypted = Decryptor::new_buffered(BufReader::new(source))
         .and_then(|decryptor| decryptor.decrypt(std::iter::once(keys as &dyn age::Identity)));
     decrypted.map_err(|error| match error {
@@ -284,9 +353,14 @@ fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result
             invalid(NoKey::NoneGiven { flag: keys.flag.as_deref().unwrap_or("--identity").to_owned() })
         }
         DecryptError::NoMatchingKeys => invalid(NoKey::NoneFits),
-        DecryptError::Io(error) => reworded(error),
+        DecryptError::Io(error) => unify_corruption(error),
         _ => corrupt(),
     })
+}
+
+/// Returns true for the last line of an age header, which has its MAC.
+fn is_mac_line(line: &[u8]) -> bool {
+    line.len() == MAC_LINE_BYTES && line.starts_with(b"--- ") && line.ends_with(b"\n")
 }
 
 fn copy(key: &format::FileKey) -> format::FileKey {
@@ -294,45 +368,45 @@ fn copy(key: &format::FileKey) -> format::FileKey {
 }
 
 /// Gives all of age's errors about bad data one message. Errors of the disk pass unchanged.
-fn reworded(error: io::Error) -> io::Error {
+fn unify_corruption(error: io::Error) -> io::Error {
     if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) { corrupt() } else { error }
 }
 
 fn corrupt() -> io::Error {
-    invalid("it is encrypted, and corrupt or cut short")
+    invalid("the encrypted file is corrupt or truncated")
 }
 
 fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, cause)
 }
 
-/// Why a file that may be sound can't be decrypted.
+/// Why a file that may be intact can't be decrypted.
 #[derive(Debug)]
 enum NoKey {
     NoneGiven { flag: String },
     NoneFits,
 }
 
-const NO_KEY_FITS: &str =
-    "it is encrypted, and none of the keys opens it (if the recipients have changed, put that key into the file too)";
-
 impl fmt::Display for NoKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoneGiven { flag } => write!(f, "it is encrypted: name the file with the secret key by {flag}"),
-            Self::NoneFits => f.write_str(NO_KEY_FITS),
+            Self::NoneGiven { flag } => write!(f, "the file is encrypted: pass the age secret key file with {flag}"),
+            Self::NoneFits => f.write_str(
+                "the file is encrypted, and none of the keys opens it: add the age secret key that it was encrypted \
+                 for to the identity file",
+            ),
         }
     }
 }
 
 impl std::error::Error for NoKey {}
 
-/// Whether a file could not be opened for lack of its key.
-pub fn lacks_key(error: &io::Error) -> bool {
+/// Returns true if the error is about an encrypted file for which no key was given, or no given key fits.
+pub fn is_key_missing(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<NoKey>())
 }
 
-/// Whether a file is encrypted, and no key was given.
+/// Returns true if the error is about an encrypted file for which no key at all was given.
 pub fn needs_keys(error: &io::Error) -> bool {
     matches!(error.get_ref().and_then(|cause| cause.downcast_ref()), Some(NoKey::NoneGiven { .. }))
 }

@@ -62,6 +62,15 @@ const REVISION_BYTES: usize = 17;
 const DELETION_BYTES: usize = REVISION_BYTES + 1;
 const DELETION_MARK: u8 = b't';
 
+/// The protobuf tags of the fields of a `KeyValue`: the field's number, and its wire type.
+const KEY_TAG: u8 = 0x0a;
+const CREATE_REVISION_TAG: u8 = 0x10;
+const MOD_REVISION_TAG: u8 = 0x18;
+const VERSION_TAG: u8 = 0x20;
+const VALUE_TAG: u8 = 0x2a;
+const LEASE_TAG: u8 = 0x30;
+
+/// Encodes the key of a change in the bucket `key`.
 pub(crate) fn change_key(id: ChangeId, is_deletion: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(DELETION_BYTES);
     key.extend_from_slice(&id.main.0.to_be_bytes());
@@ -78,16 +87,27 @@ pub(crate) fn revision(main: Revision) -> Vec<u8> {
     change_key(ChangeId { main, sub: 0 }, false)
 }
 
-/// Decodes the key of a change. Also returns whether it is a deletion.
+/// Decodes the key of a change, and returns with it whether the change is a deletion. `None` for an invalid key.
 pub(crate) fn parse_change_key(key: &[u8]) -> Option<(ChangeId, bool)> {
     let is_deletion = key.len() == DELETION_BYTES && key[REVISION_BYTES] == DELETION_MARK;
     if key.len() != REVISION_BYTES && !is_deletion {
         return None;
     }
+
     let (main, rest) = key.split_first_chunk::<8>()?;
-    let sub = u64::from_be_bytes(*rest.strip_prefix(b"_")?.first_chunk::<8>()?);
     let main = Revision(i64::from_be_bytes(*main));
-    (main.0 >= 0).then_some((ChangeId { main, sub: sub.try_into().ok()? }, is_deletion))
+    if main.0 < 0 {
+        return None;
+    }
+
+    let sub = rest.strip_prefix(b"_")?.first_chunk::<8>()?;
+    let sub = u64::from_be_bytes(*sub).try_into().ok()?;
+    Some((ChangeId { main, sub }, is_deletion))
+}
+
+/// Decodes the record `storageVersion`, without the zero bytes at its end.
+pub(crate) fn parse_storage_version(record: &[u8]) -> String {
+    String::from_utf8_lossy(record).trim_end_matches('\0').to_owned()
 }
 
 /// An encoded `KeyValue` in two parts: the bytes before the user's value, and the bytes after it.
@@ -103,23 +123,29 @@ impl EncodedKeyValue {
         let Self { head, tail } = self;
         head.clear();
         tail.clear();
-        head.push(0x0a);
-        encode_varint(version.key.len() as u64, head);
+
+        put_field(head, KEY_TAG, version.key.len() as u64);
         head.extend_from_slice(version.key);
+
+        // A deletion has only its key.
         let Some(record) = version.value else { return };
-        for (field, number) in [(0x10, record.created.0), (0x18, version.id.main.0), (0x20, record.version)] {
-            head.push(field);
-            encode_varint(number.cast_unsigned(), head);
-        }
+        put_field(head, CREATE_REVISION_TAG, record.created.0.cast_unsigned());
+        put_field(head, MOD_REVISION_TAG, version.id.main.0.cast_unsigned());
+        put_field(head, VERSION_TAG, record.version.cast_unsigned());
         if !record.value.is_empty() {
-            head.push(0x2a);
-            encode_varint(record.value.len() as u64, head);
+            put_field(head, VALUE_TAG, record.value.len() as u64);
         }
         if record.lease != 0 {
-            tail.push(0x30);
-            encode_varint(record.lease.cast_unsigned(), tail);
+            put_field(tail, LEASE_TAG, record.lease.cast_unsigned());
         }
     }
+}
+
+/// Appends a protobuf tag and a varint, which is the field's value or its length.
+#[inline]
+fn put_field(out: &mut Vec<u8>, tag: u8, number: u64) {
+    out.push(tag);
+    encode_varint(number, out);
 }
 
 /// A member in etcd's JSON.
@@ -136,6 +162,7 @@ struct MemberJson<'a> {
     client_urls: &'a [String],
 }
 
+/// Encodes the key and the value of a member's record in the bucket `members`.
 pub(crate) fn member(member: &Member) -> (Vec<u8>, Vec<u8>) {
     let Member { id, peer_urls, is_learner, name, client_urls, .. } = member;
     let record = MemberJson { id: id.0, peer_urls, is_learner: *is_learner, name, client_urls };
@@ -146,6 +173,7 @@ pub(crate) fn member_key(id: MemberId) -> Vec<u8> {
     id.to_string().into_bytes()
 }
 
+/// Decodes a value of the bucket `members`. `None` if it is not a member in etcd's JSON.
 pub(crate) fn parse_member(record: &[u8]) -> Option<Member> {
     #[derive(Deserialize)]
     struct StoredMember {
@@ -164,12 +192,13 @@ pub(crate) fn parse_member(record: &[u8]) -> Option<Member> {
     Some(Member { name, client_urls: client_urls.unwrap_or_default(), ..unstarted })
 }
 
-/// Decodes the id of a member that was removed.
+/// Decodes a member id, which etcd writes in hex. `None` for any other text.
 pub(crate) fn parse_member_key(key: &[u8]) -> Option<MemberId> {
     u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok().map(MemberId)
 }
 
-/// Decodes a record of the bucket `cluster`. The inner `None` stands for a record that Kuorum ignores.
+/// Decodes a record of the bucket `cluster`. Returns `None` for an invalid record, and `Some(None)` for a record that
+/// Kuorum ignores.
 pub(crate) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionChange>> {
     #[derive(Deserialize)]
     struct Downgrade {
@@ -178,15 +207,19 @@ pub(crate) fn parse_version(key: &[u8], value: &[u8]) -> Option<Option<VersionCh
         #[serde(default)]
         enabled: bool,
     }
-    let parse = |text: &str| EtcdVersion::parse(text).ok();
+
     if key == CLUSTER_VERSION {
-        return Some(Some(VersionChange::Cluster(parse(std::str::from_utf8(value).ok()?)?)));
+        let text = std::str::from_utf8(value).ok()?;
+        let version = EtcdVersion::parse(text).ok()?;
+        return Some(Some(VersionChange::Cluster(version)));
     }
     if key != DOWNGRADE {
         return Some(None);
     }
+
     let Downgrade { target, enabled } = serde_json::from_slice(value).ok()?;
-    Some(Some(VersionChange::Downgrade(if enabled { Some(parse(&target)?) } else { None })))
+    let target = if enabled { Some(EtcdVersion::parse(&target).ok()?) } else { None };
+    Some(Some(VersionChange::Downgrade(target)))
 }
 
 /// The voters and learners in the record `confState`.
@@ -198,6 +231,14 @@ pub(crate) struct Membership {
     pub(crate) learners: Vec<u64>,
 }
 
+impl Membership {
+    /// Returns true if the member is a voter or a learner.
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.voters.contains(&id) || self.learners.contains(&id)
+    }
+}
+
+/// Decodes the record `confState`. `None` if it is not valid JSON of that form.
 pub(crate) fn parse_conf_state(record: &[u8]) -> Option<Membership> {
     serde_json::from_slice(record).ok()
 }

@@ -45,8 +45,11 @@ struct MemberRecords {
 }
 
 impl MemberRecords {
+    /// Returns the ids of all members, current and removed.
     fn ids(&self) -> Vec<MemberId> {
-        self.members.iter().map(|member| member.id).chain(self.removed.iter().copied()).collect()
+        let mut ids: Vec<MemberId> = self.members.iter().map(|member| member.id).collect();
+        ids.extend(&self.removed);
+        ids
     }
 }
 
@@ -59,185 +62,222 @@ impl EtcdDataDir {
         })
     }
 
-    /// Like [`EtcdDataDir::open`] for a running etcd, whose database has just been copied. Also returns the rest of its
-    /// WAL.
+    /// Opens the WAL of a running etcd, whose database has just been copied. Also returns a reader of the entries that
+    /// etcd appends later. Keeps at most `bytes_max` of the entries that the database has already applied.
     pub fn open_live(
         database: RestoreSource,
         snap_dir: &Path,
         wal_dir: &Path,
         bytes_max: u64,
     ) -> Result<(Self, LiveWal), RestoreError> {
-        let mut rest = None;
+        let mut live_wal = None;
         let dir = Self::with_wal(database, snap_dir, wal_dir, |disk, index, visit| {
             let (live, log) = LiveWal::open(Arc::new(disk), index, bytes_max, visit)?;
-            rest = Some(live);
+            live_wal = Some(live);
             Ok(log)
         })?;
-        if dir.log.entries.last().map_or(dir.log.snapshot.index, |last| last.index) < dir.index {
+
+        if !dir.wal_reaches_database() {
             return Err(RestoreError::Outpaced("etcd's database is ahead of its WAL"));
         }
-        Ok((dir, rest.expect("the WAL was read")))
+        Ok((dir, live_wal.expect("the WAL was read")))
     }
 
+    /// Reads the WAL by `read_wal`, checks that it continues from the database, and rebuilds the v2 store from it.
     fn with_wal(
         mut database: RestoreSource,
         snap_dir: &Path,
         wal_dir: &Path,
-        read: impl FnOnce(FileDisk, Index, &mut dyn FnMut(SkippedItem<'_>)) -> Result<Recovered, LogError>,
+        read_wal: impl FnOnce(FileDisk, Index, &mut dyn FnMut(SkippedItem<'_>)) -> Result<Recovered, LogError>,
     ) -> Result<Self, RestoreError> {
         let mut index = database.index()?;
-        let unreadable = |error| {
+        let disk = FileDisk::open_to_read(wal_dir).map_err(|error| {
             RestoreError::NoWal(format!(
-                "{} can't be read ({error}); if etcd had a --wal-dir, make this a link to it",
+                "{} can't be read ({error}); if etcd had a --wal-dir, make this path a symbolic link to that directory",
                 wal_dir.display()
             ))
-        };
-        let disk = FileDisk::open_to_read(wal_dir).map_err(unreadable)?;
-        let mut history = V2History::default();
-        let log = read(disk, index, &mut |item| history.observe(item)).map_err(|error| {
-            let text = format!("{}, {error}", wal_dir.display());
-            if error.is_corruption() || error.is_unreadable() {
-                RestoreError::Wal(text)
-            } else {
-                RestoreError::NoWal(text)
-            }
         })?;
+
+        let mut history = V2History::default();
+        let log =
+            read_wal(disk, index, &mut |item| history.observe(item)).map_err(|error| wal_error(wal_dir, &error))?;
+        // Only Kuorum writes the id of a data directory into a WAL.
         if log.metadata.data_dir != 0 {
             return Err(RestoreError::NoWal(format!(
-                "{} has the WAL of a member of Kuorum, which does not belong to this database; move that away, and \
-                 restore with the --wal-dir that the member is started with",
+                "{} has the WAL of a member of Kuorum, which does not belong to this database; move that WAL away, and \
+             restore with the --wal-dir that the member is started with",
                 wal_dir.display()
             )));
         }
-        log.entries.iter().for_each(|entry| history.observe(SkippedItem::Entry(entry)));
-        let first = log.snapshot.index;
-        if first > index {
-            let received = snap_dir.join(format!("{:016x}.snap.db", first.get()));
+        for entry in &log.entries {
+            history.observe(SkippedItem::Entry(entry));
+        }
+
+        let wal_start = log.snapshot.index;
+        if wal_start > index {
+            // etcd may have been killed before it renamed a received Raft snapshot to `db`.
+            let received = snap_dir.join(format!("{:016x}.snap.db", wal_start.get()));
             if received.exists() {
                 database = RestoreSource::database(&received)?;
                 index = database.index()?;
             }
         }
-        if first > index {
-            let reason = format!("it begins after entry {first}, and the database ends with entry {index}");
+        if wal_start > index {
+            let reason = format!("the WAL begins after entry {wal_start}, and the database ends with entry {index}");
             return Err(RestoreError::Wal(reason));
         }
+
         let v2 = history.into_store(snap_dir, index);
         v2.warn_of_keys(snap_dir);
         Self { database, index, log, v2 }.without_unsupported()
     }
 
-    /// Drops the entries up to the last one that Kuorum would apply differently. The database has applied it, and other
-    /// members get a Raft snapshot instead of these entries.
+    /// Returns true if the WAL goes at least up to the last entry that the database has applied.
+    fn wal_reaches_database(&self) -> bool {
+        let last_index = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index);
+        last_index >= self.index
+    }
+
+    /// Drops the entries up to the last one that Kuorum would apply differently. Other members then get a Raft snapshot
+    /// instead of these entries. Fails if the database has not applied that entry yet.
     fn without_unsupported(mut self) -> Result<Self, RestoreError> {
         let log = &mut self.log;
-        if let Some(last) = log.entries.iter().rposition(is_unsupported) {
-            let LogEntry { index, term, .. } = log.entries[last];
-            if index > self.index {
-                return Err(RestoreError::UnsupportedTxn { index });
-            }
-            log.entries.drain(..=last).for_each(|entry| log.snapshot.follow(&entry));
-            (log.snapshot.index, log.snapshot.term) = (index, term);
+        let Some(position) = log.entries.iter().rposition(is_unsupported) else { return Ok(self) };
+        let LogEntry { index, term, .. } = log.entries[position];
+        if index > self.index {
+            return Err(RestoreError::UnsupportedTxn { index });
         }
+
+        for entry in log.entries.drain(..=position) {
+            log.snapshot.follow(&entry);
+        }
+        log.snapshot.index = index;
+        log.snapshot.term = term;
         Ok(self)
     }
 
-    /// The applied index for a store restored from the database, and the members as of that index.
+    /// Returns the applied index for a store restored from the database, and the members as of that index.
     pub fn applied_and_members(&self) -> Result<(LastApplied, Members), RestoreError> {
-        let (mut applied, records) = (self.applied()?, self.member_records()?);
-        let reaches = self.log.entries.last().map_or(self.log.snapshot.index, |last| last.index) >= self.index;
-        let members = if reaches && self.v2.is_complete() && !self.has_storage_version()? {
-            // etcd 3.4 saves the index only with a write. So its database also covers the later committed entries that
-            // would not change it.
-            let later = self.log.entries.iter().skip_while(|entry| entry.index <= self.index);
-            let idle = later.take_while(|entry| entry.index <= self.log.hard_state.commit && v2::is_not_for_v3(entry));
-            applied = idle.last().map_or(applied, |last| LastApplied { index: last.index, term: last.term });
+        let mut applied = self.applied()?;
+        let records = self.member_records()?;
+
+        // Up to etcd 3.5, the v2 store has the true membership.
+        let uses_v2_store = self.wal_reaches_database() && self.v2.is_complete() && !self.has_storage_version()?;
+        let members = if uses_v2_store {
+            applied = self.last_covered_entry().unwrap_or(applied);
             self.v2.members(applied.index, &records.ids())
         } else {
             self.members_from_records(records.members, records.removed, &records.versions)?
         };
-        records.versions.into_iter().for_each(|change| drop(members.change_version(change)));
+
+        for change in records.versions {
+            drop(members.change_version(change));
+        }
         Ok((applied, members))
     }
 
-    /// Whether etcd 3.6 or later wrote the database. Those versions keep the membership there.
+    /// Returns the last committed entry after the database's index up to which no entry would change the database.
+    /// `None` if the next entry would change it, or is not committed.
+    ///
+    /// etcd 3.4 saves the index only with a write, so its database covers these entries too.
+    fn last_covered_entry(&self) -> Option<LastApplied> {
+        let mut covered = None;
+        for entry in self.log.entries.iter().skip_while(|entry| entry.index <= self.index) {
+            if entry.index > self.log.hard_state.commit || !v2::is_not_for_v3(entry) {
+                break;
+            }
+            covered = Some(LastApplied { index: entry.index, term: entry.term });
+        }
+        covered
+    }
+
+    /// Returns true if etcd 3.6 or later wrote the database. Those versions keep the membership there.
     fn has_storage_version(&self) -> Result<bool, RestoreError> {
         Ok(self.database.buckets.records(etcd::META)?.iter().any(|(key, _)| key == etcd::STORAGE_VERSION))
     }
 
-    /// The database's applied index and term.
+    /// Returns the database's applied index, and the term of that entry.
     fn applied(&self) -> Result<LastApplied, RestoreError> {
-        let (index, first) = (self.index, &self.log.snapshot);
-        let logged = match index == first.index {
-            true => Some(first.term),
-            false => self.log.entries.iter().find(|entry| entry.index == index).map(|entry| entry.term),
-        };
-        // A killed etcd may have a write in its database that its WAL lacks.
-        let term = match logged {
-            Some(term) => term,
-            None => self.database.buckets.term()?.ok_or_else(|| {
-                RestoreError::Wal(format!("the database ends with entry {index}, which is not in the WAL"))
-            })?,
-        };
-        Ok(LastApplied { index, term })
+        let index = self.index;
+        if index == self.log.snapshot.index {
+            return Ok(LastApplied { index, term: self.log.snapshot.term });
+        }
+        if let Some(entry) = self.log.entries.iter().find(|entry| entry.index == index) {
+            return Ok(LastApplied { index, term: entry.term });
+        }
+
+        // A killed etcd may have a write in its database that is missing from its WAL.
+        match self.database.buckets.term()? {
+            Some(term) => Ok(LastApplied { index, term }),
+            None => Err(RestoreError::Wal(format!("the database ends with entry {index}, which is not in the WAL"))),
+        }
     }
 
+    /// Reads the members, the removed members and the cluster's versions from the database.
     fn member_records(&self) -> Result<MemberRecords, RestoreError> {
-        let unreadable = RestoreError::invalid_record;
+        let invalid = RestoreError::invalid_record;
+
         let mut members: Vec<Member> = Vec::new();
         for (key, value) in self.database.buckets.records(etcd::MEMBERS)? {
-            members.push(etcd::parse_member(&value).ok_or_else(|| unreadable(etcd::MEMBERS, &key))?);
+            members.push(etcd::parse_member(&value).ok_or_else(|| invalid(etcd::MEMBERS, &key))?);
         }
+
         let mut removed: Vec<MemberId> = Vec::new();
         for (key, _) in self.database.buckets.records(etcd::MEMBERS_REMOVED)? {
-            removed.push(etcd::parse_member_key(&key).ok_or_else(|| unreadable(etcd::MEMBERS_REMOVED, &key))?);
+            removed.push(etcd::parse_member_key(&key).ok_or_else(|| invalid(etcd::MEMBERS_REMOVED, &key))?);
         }
+
         let mut versions = Vec::new();
         for (key, value) in self.database.buckets.records(etcd::CLUSTER)? {
-            versions.extend(etcd::parse_version(&key, &value).ok_or_else(|| unreadable(etcd::CLUSTER, &key))?);
+            if let Some(change) = etcd::parse_version(&key, &value).ok_or_else(|| invalid(etcd::CLUSTER, &key))? {
+                versions.push(change);
+            }
         }
         Ok(MemberRecords { members, removed, versions })
     }
 
-    /// The members of the cluster as the database has them.
+    /// Returns the members of the database's records, corrected by the voters and learners that Raft knows.
     fn members_from_records(
         &self,
         mut members: Vec<Member>,
         mut removed: Vec<MemberId>,
         versions: &[VersionChange],
     ) -> Result<Members, RestoreError> {
-        // An older etcd does not update a `confState` that a newer one wrote.
-        let is_earlier =
-            |change: &VersionChange| matches!(change, VersionChange::Cluster(version) if *version < CONF_STATE_SINCE);
-        let membership = match self.membership_from_wal() {
-            None if versions.iter().any(is_earlier) => {
+        let mut membership = self.membership_from_wal();
+        if membership.is_none() {
+            // An older etcd does not update a `confState` that a newer one wrote.
+            if versions.iter().any(is_before_conf_state) {
                 let reason =
                     "no intact .snap file says who the members are, and the WAL does not begin with the first entry";
                 return Err(RestoreError::Wal(reason.to_owned()));
             }
-            None => self.database.buckets.membership()?,
-            from_wal => from_wal,
-        };
-        // After a restore, `confState` is the old cluster's.
-        let local_id = self.log.metadata.node_id;
-        if let Some(membership) =
-            membership.filter(|found| [&found.voters, &found.learners].iter().any(|ids| ids.contains(&local_id)))
+            membership = self.database.buckets.membership()?;
+        }
+
+        // After a restore, `confState` is the old cluster's, and so does not name this member.
+        if let Some(membership) = membership
+            && membership.contains(self.log.metadata.node_id)
         {
             correct_members(&mut members, &mut removed, &membership);
         }
         Ok(Members::with_removed(members, removed))
     }
 
-    /// The voters and learners as of the database, according to the WAL. `None` if the WAL does not tell.
+    /// Returns the voters and learners as of the database, according to the WAL. `None` if the WAL does not show them.
     fn membership_from_wal(&self) -> Option<Membership> {
-        let (mut mark, entries) = (self.log.snapshot.clone(), &self.log.entries);
-        entries.iter().take_while(|entry| entry.index <= self.index).for_each(|entry| mark.follow(entry));
-        let reaches = entries.last().map_or(mark.index, |last| last.index) >= self.index;
+        let mut mark = self.log.snapshot.clone();
+        for entry in self.log.entries.iter().take_while(|entry| entry.index <= self.index) {
+            mark.follow(entry);
+        }
+
         let SnapshotMark { voters, learners, .. } = mark;
-        (reaches && !voters.is_empty()).then_some(Membership { voters, learners })
+        if !self.wal_reaches_database() || voters.is_empty() {
+            return None;
+        }
+        Some(Membership { voters, learners })
     }
 
-    /// The source for a new cluster, with all entries of the WAL. All count as committed, as with
+    /// Returns the source for a new cluster, with all entries of the WAL. All count as committed, as with
     /// `--force-new-cluster`: some of them may be, and the other members of the old cluster are not asked.
     pub(crate) fn into_source(self) -> RestoreSource {
         let mut entries = self.log.entries;
@@ -246,25 +286,41 @@ impl EtcdDataDir {
         if entries.is_empty() {
             return self.database;
         }
+
         let mut source = self.database.followed_by(Box::new(move |replay| replay_entries(entries, replay)));
         source.is_policy_stale = true;
         source
     }
 }
 
+/// Classifies an error from reading a WAL: its content is bad, or it can't be reached at all.
+fn wal_error(wal_dir: &Path, error: &LogError) -> RestoreError {
+    let text = format!("{}, {error}", wal_dir.display());
+    if error.is_corruption() || error.is_unreadable() { RestoreError::Wal(text) } else { RestoreError::NoWal(text) }
+}
+
+/// Returns true for a cluster version whose etcd does not record the voters in its database.
+fn is_before_conf_state(change: &VersionChange) -> bool {
+    matches!(change, VersionChange::Cluster(version) if *version < CONF_STATE_SINCE)
+}
+
 /// Corrects member records that etcd 3.5 never updates. A promoted learner is still a learner there, and some
 /// members that were removed are still members.
 pub(crate) fn correct_members(members: &mut Vec<Member>, removed: &mut Vec<MemberId>, membership: &Membership) {
     for member in members.iter_mut() {
-        let (votes, learns) = (membership.voters.contains(&member.id.0), membership.learners.contains(&member.id.0));
-        member.is_learner = learns || (member.is_learner && !votes);
+        if membership.learners.contains(&member.id.0) {
+            member.is_learner = true;
+        } else if membership.voters.contains(&member.id.0) {
+            member.is_learner = false;
+        }
     }
-    let known = [&membership.voters, &membership.learners];
-    let is_gone = |member: &mut Member| !known.iter().any(|ids| ids.contains(&member.id.0));
-    removed.extend(members.extract_if(.., is_gone).map(|member| member.id));
+
+    for gone in members.extract_if(.., |member| !membership.contains(member.id.0)) {
+        removed.push(gone.id);
+    }
 }
 
-/// Whether an entry is a transaction that etcd applies and this release refuses.
+/// Returns true if an entry is a transaction that etcd applies and this release refuses.
 pub fn is_unsupported(entry: &LogEntry) -> bool {
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return false;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encryption;
 
-/// The gravest comes last. The names are part of the JSON of `kuorum backup verify`.
+/// The kinds of faults, the most serious last. The names are part of the JSON of `kuorum backup verify`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FaultKind {
@@ -27,7 +27,7 @@ pub struct Fault {
 impl FaultKind {
     /// Classifies an error from reading, decrypting or decoding a backup.
     pub fn of_read(error: &io::Error) -> Self {
-        if encryption::lacks_key(error) {
+        if encryption::is_key_missing(error) {
             return Self::KeyMissing;
         }
         match error.kind() {
@@ -56,12 +56,12 @@ impl Fault {
         Self { kind: FaultKind::Corrupt, text: cause.to_string() }
     }
 
-    /// See [`FaultKind::of_read`].
+    /// Returns the fault for an error from reading a backup. [`FaultKind::of_read`] classifies it.
     pub fn of_read(error: &io::Error) -> Self {
         Self { kind: FaultKind::of_read(error), text: error.to_string() }
     }
 
-    /// Puts the name of the backup in front.
+    /// Puts the id of the backup in front of the text.
     pub fn in_backup(self, id: &str) -> Self {
         Self { text: format!("backup {id}: {}", self.text), ..self }
     }

@@ -60,31 +60,42 @@ pub use status::SnapshotStatus;
 /// Fingerprints an etcd database by its last transaction id and a checksum. Every start of etcd raises the id, but
 /// databases restored from snapshots may share one. The checksum is omitted if a page can't be read.
 pub fn fingerprint(path: &Path) -> Result<String, RestoreError> {
-    let reader = bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?;
-    let sum = checksum(&reader).map_or_else(|_| String::new(), |sum| format!(" {sum:08x}"));
-    Ok(format!("{}{sum}", reader.transaction()))
+    let reader = open_database(path)?;
+    let transaction = reader.transaction();
+    match checksum(&reader) {
+        Ok(sum) => Ok(format!("{transaction} {sum:08x}")),
+        Err(_) => Ok(transaction.to_string()),
+    }
 }
 
-/// The size of an etcd database, as etcd reports it. The file may be longer.
+/// Returns the size of an etcd database, as etcd reports it. The file may be longer.
 pub fn database_bytes(path: &Path) -> Result<u64, RestoreError> {
-    Ok(bolt::BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?.database_bytes())
+    Ok(open_database(path)?.database_bytes())
 }
 
-/// A CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may take
-/// minutes.
+/// Opens an unencrypted bbolt file, and locks it against a start of etcd.
+fn open_database(path: &Path) -> Result<bolt::BoltReader, RestoreError> {
+    let file = files::named::open(path).map_err(RestoreError::Open)?;
+    Ok(bolt::BoltReader::open(file)?)
+}
+
+/// Computes a CRC-32C over the records. Only the newest change of the MVCC history counts, since reading all of it may
+/// take minutes.
 fn checksum(reader: &bolt::BoltReader) -> Result<u32, bolt::BoltReadError> {
-    let (root, mut sum) = (reader.root()?, 0);
-    let mut add =
-        |record: &bolt::BoltRecord| sum = crc32c::crc32c_append(crc32c::crc32c_append(sum, &record.key), &record.value);
+    let root = reader.root()?;
+    let mut sum = 0;
     for name in root.buckets() {
         let name = name?;
         let Some(bucket) = root.bucket(&name)? else { continue };
+
         if name == etcd::KEY.as_bytes() {
-            bucket.last()?.iter().for_each(&mut add);
+            if let Some(newest) = bucket.last()? {
+                sum = newest.append_to_crc(sum);
+            }
             continue;
         }
         for record in bucket.records() {
-            add(&record?);
+            sum = record?.append_to_crc(sum);
         }
     }
     Ok(sum)

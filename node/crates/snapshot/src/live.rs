@@ -20,7 +20,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::progress::Progress;
 use kuorum_state::alarm::{self, Alarms};
 use kuorum_state::auth::{self, AuthState};
@@ -71,29 +71,31 @@ pub struct LiveState {
 }
 
 impl LiveDatabase {
-    /// The index and, since etcd 3.5, the term of the last entry in the database.
+    /// Returns the index and, since etcd 3.5, the term of the last entry in the database.
     pub fn applied(&self) -> Result<(Index, Option<Term>), RestoreError> {
-        let state = read(&self.open()?, |reader| LiveState::read(reader, &[etcd::META]))?;
+        let state = read_consistently(&self.open()?, |reader| LiveState::read(reader, &[etcd::META]))?;
         Ok((state.index, state.term))
     }
 
+    /// Reads all of the database but its history, from one transaction.
     pub fn state(&self) -> Result<LiveState, RestoreError> {
-        read(&self.open()?, |reader| LiveState::read(reader, &SMALL_BUCKETS))
+        read_consistently(&self.open()?, |reader| LiveState::read(reader, &SMALL_BUCKETS))
     }
 
     /// Copies the database, with temporary sort files in `dir`.
     pub fn copy(&self, dir: &Path) -> Result<RestoreSource, RestoreError> {
         let file = self.open()?;
-        let (copy, bytes) = read(&file, |reader| Ok((HistoryCopy::begin(reader)?, reader.database_bytes())))?;
+        let (copy, bytes) =
+            read_consistently(&file, |reader| Ok((HistoryCopy::begin(reader)?, reader.database_bytes())))?;
+
+        // Sorting gets its own thread: it waits for the disk, and new records must be read before etcd compacts them.
         let (chunks, unsorted) = crossbeam_channel::bounded::<Vec<BoltRecord>>(QUEUED_CHUNKS_MAX);
-        // Sorting waits for the disk, and new records must be read before etcd compacts them.
-        let sort = move || {
-            let (mut history, mut progress) = (HistorySorter::new(dir), Progress::new("copying the history", bytes));
-            unsorted.iter().flatten().try_for_each(|record| history.push(&record, &mut progress)).map(|()| history)
-        };
         thread::scope(|scope| {
+            let sort = move || sort_chunks(unsorted, dir, bytes);
             let sorter = thread::Builder::new().name("follow-sort".into()).spawn_scoped(scope, sort)?;
             let buckets = copy.run(&file, chunks, &|| sorter.is_finished());
+
+            // An error of the sorter comes first, since it also ends the copy.
             let history = sorter.join().expect("a panic ends the process")?;
             RestoreSource::of(Buckets::Copied(buckets?), Some(history))
         })
@@ -104,63 +106,96 @@ impl LiveDatabase {
     }
 }
 
-/// Repeats a read until no transaction commits during it.
-fn read<T>(file: &File, read: impl Fn(&BoltReader) -> Result<T, RestoreError>) -> Result<T, RestoreError> {
-    let mut error = None;
+/// Sorts the chunks of the history until their sender is dropped. `total_bytes` is only for the progress bar.
+fn sort_chunks(chunks: Receiver<Vec<BoltRecord>>, dir: &Path, total_bytes: u64) -> Result<HistorySorter, RestoreError> {
+    let mut history = HistorySorter::new(dir);
+    let mut progress = Progress::new("copying the history", total_bytes);
+    for chunk in chunks {
+        for record in chunk {
+            history.push(&record, &mut progress)?;
+        }
+    }
+    Ok(history)
+}
+
+/// Repeats a read until no transaction commits during it. Fails after [`READ_ATTEMPTS_MAX`] attempts.
+fn read_consistently<T>(file: &File, read: impl Fn(&BoltReader) -> Result<T, RestoreError>) -> Result<T, RestoreError> {
+    let mut open_error = None;
     for _ in 0..READ_ATTEMPTS_MAX {
-        // The file may seem cut short while it grows.
-        match BoltReader::of(Plaintext::Unencrypted(file.try_clone().map_err(RestoreError::Open)?)) {
+        let file = file.try_clone().map_err(RestoreError::Open)?;
+        match BoltReader::open_unlocked(Plaintext::Unencrypted(file)) {
             Ok(reader) => {
+                // Even an error counts only if the file has not changed meanwhile.
                 let result = read(&reader);
                 if reader.is_unchanged()? {
                     return result;
                 }
-                error = None;
+                open_error = None;
             }
-            Err(unreadable) => error = Some(unreadable.into()),
+            // The file may seem truncated while it grows.
+            Err(error) => open_error = Some(error.into()),
         }
         thread::sleep(READ_PAUSE);
     }
-    Err(error.unwrap_or(RestoreError::Outpaced("etcd commits too often for a consistent read of its database")))
+    Err(open_error.unwrap_or(RestoreError::Outpaced("etcd commits too often for a consistent read of its database")))
 }
 
+/// Reads all records of the named small buckets.
 fn copy_buckets(reader: &BoltReader, names: &[&'static str]) -> Result<CopiedBuckets, RestoreError> {
-    names.iter().map(|name| Ok((*name, buckets::records(reader, name)?))).collect()
+    let mut copied = CopiedBuckets::new();
+    for &name in names {
+        copied.insert(name, buckets::records(reader, name)?);
+    }
+    Ok(copied)
 }
 
 impl LiveState {
+    /// Reads the revision and the named small buckets. The other buckets read as empty in the result.
     fn read(reader: &BoltReader, names: &[&'static str]) -> Result<Self, RestoreError> {
-        let newest = key_bucket(reader)?.last()?.and_then(|last| etcd::parse_change_key(&last.key));
+        let newest_change = key_bucket(reader)?.last()?.and_then(|last| etcd::parse_change_key(&last.key));
         let buckets = Buckets::Copied(copy_buckets(reader, names)?);
-        let compactions = buckets.compactions()?;
+
         // A compaction may have removed the newest change, if that was a deletion.
-        let revision = newest.map_or(Revision::INITIAL, |(id, _)| id.main);
-        let revision = revision.max(compactions.scheduled).max(compactions.finished);
+        let changed_at = newest_change.map_or(Revision::INITIAL, |(id, _)| id.main);
+        let revision = changed_at.max(buckets.compactions()?.newest());
         Ok(Self { index: buckets.index()?, term: buckets.term()?, revision, buckets })
     }
 
-    /// Names what differs in a store that has applied the same entries. Keys are left to the comparison of hashes.
+    /// Names what differs in a store that has applied the same entries. `None` if nothing does. Keys are left to the
+    /// comparison of hashes.
     pub fn difference(&self, store: &Store) -> Result<Option<String>, RestoreError> {
         if store.revision() != self.revision {
-            return Ok(Some(format!("the revision is {}, and {} in etcd", store.revision(), self.revision)));
+            return Ok(Some(format!("the revision is {} in Kuorum, and {} in etcd", store.revision(), self.revision)));
         }
+
         let users = AuthState::from_records(store.sys_scan(auth::RECORD_PREFIX)?);
-        if users.map(|users| users.to_records()) != Some(self.buckets.users()?.to_records()) {
+        let etcd_users = self.buckets.users()?.to_records();
+        if users.map(|users| users.to_records()) != Some(etcd_users) {
             return Ok(Some("the users or roles differ".to_owned()));
         }
+
         if self.term.is_none() {
             // etcd 3.4 changes leases and alarms without recording the entry's index.
             return Ok(None);
         }
-        let leases = store.sys_scan(Leases::record_prefix())?;
-        let ids = leases.iter().filter_map(|(name, value)| Some(StoredLease::from_record(name, value)?.id.0));
-        if ids.collect::<BTreeSet<_>>() != self.buckets.leases()?.iter().map(|lease| lease.id).collect() {
+
+        let mut lease_ids = BTreeSet::new();
+        for (name, value) in &store.sys_scan(Leases::record_prefix())? {
+            if let Some(lease) = StoredLease::from_record(name, value) {
+                lease_ids.insert(lease.id.0);
+            }
+        }
+        let etcd_lease_ids: BTreeSet<_> = self.buckets.leases()?.iter().map(|lease| lease.id).collect();
+        if lease_ids != etcd_lease_ids {
             return Ok(Some("the leases differ".to_owned()));
         }
+
         let alarms = Alarms::default();
-        let is_same = alarms.recover(&store.sys_get(alarm::RECORD_KEY)?.unwrap_or_default())
-            && alarms.to_record() == self.buckets.alarms()?.to_record();
-        Ok((!is_same).then(|| "the alarms differ".to_owned()))
+        let are_alarms_valid = alarms.recover(&store.sys_get(alarm::RECORD_KEY)?.unwrap_or_default());
+        if !are_alarms_valid || alarms.to_record() != self.buckets.alarms()?.to_record() {
+            return Ok(Some("the alarms differ".to_owned()));
+        }
+        Ok(None)
     }
 }
 
@@ -192,10 +227,12 @@ struct CopyStep {
 }
 
 impl HistoryCopy {
+    /// Begins a copy at the newest record of the history. From there it reads in both directions.
     fn begin(reader: &BoltReader) -> Result<Self, RestoreError> {
         let state = LiveState::read(reader, &[etcd::META])?;
         let newest = key_bucket(reader)?.last()?.map(|last| last.key).unwrap_or_default();
         Ok(Self {
+            // The smallest key above the newest record, so that the descending read includes that record.
             oldest: Some([&newest[..], &[0]].concat().into()),
             newest,
             complete: CopiedTransaction { transaction: reader.transaction(), revision: state.revision },
@@ -203,7 +240,8 @@ impl HistoryCopy {
         })
     }
 
-    /// Sends the whole history. Returns the small buckets.
+    /// Sends the whole history in chunks, and then returns the small buckets. Returns no buckets if the sorter ends
+    /// early; the caller then reports the sorter's error.
     fn run(
         mut self,
         file: &File,
@@ -212,12 +250,16 @@ impl HistoryCopy {
     ) -> Result<CopiedBuckets, RestoreError> {
         loop {
             let takes_older = chunks.len() < QUEUED_CHUNKS_MAX / 2;
-            let CopyStep { records, next, buckets } = read(file, |reader| self.step(reader, takes_older))?;
+            let CopyStep { records, next, buckets } = read_consistently(file, |reader| self.step(reader, takes_older))?;
             let is_idle = records.is_empty();
-            // A sorter that has ended reports why.
-            if (!is_idle && chunks.send(records).is_err()) || sorter_has_ended() {
+
+            if !is_idle && chunks.send(records).is_err() {
                 return Ok(CopiedBuckets::new());
             }
+            if sorter_has_ended() {
+                return Ok(CopiedBuckets::new());
+            }
+
             if let Some(buckets) = buckets {
                 return Ok(buckets);
             }
@@ -228,37 +270,51 @@ impl HistoryCopy {
         }
     }
 
+    /// Reads the next records from one transaction: first the new ones, then older ones if `takes_older` is set. Once
+    /// the history is complete, the step has the small buckets too.
     fn step(&self, reader: &BoltReader, takes_older: bool) -> Result<CopyStep, RestoreError> {
-        let (state, history) = (LiveState::read(reader, &[etcd::META])?, key_bucket(reader)?);
-        let CopiedTransaction { transaction, revision } = self.complete;
+        let state = LiveState::read(reader, &[etcd::META])?;
+        let history = key_bucket(reader)?;
+
         // etcd commits the revision of a compaction before it deletes anything, so one transaction can't do both.
-        if state.buckets.compactions()?.scheduled > revision && reader.transaction() > transaction + 1 {
+        let compacts_unread_records = state.buckets.compactions()?.scheduled > self.complete.revision;
+        if compacts_unread_records && reader.transaction() > self.complete.transaction + 1 {
             return Err(RestoreError::Outpaced("etcd has compacted its newest revisions before they were copied"));
         }
+
         let newer = history.chunk(&self.newest, Direction::Ascending, CHUNK_BYTES)?;
-        let mut next = self.clone();
-        next.newest = newer.records.last().map_or(next.newest, |last| last.key.clone());
         let mut records = newer.records;
+        let mut next = self.clone();
+        if let Some(last) = records.last() {
+            next.newest = last.key.clone();
+        }
         if !newer.is_last {
             return Ok(CopyStep { records, next, buckets: None });
         }
         next.complete = CopiedTransaction { transaction: reader.transaction(), revision: state.revision };
-        if let Some(oldest) = &self.oldest {
-            if !takes_older {
-                return Ok(CopyStep { records, next, buckets: None });
-            }
+
+        let Some(oldest) = &self.oldest else {
+            return Ok(CopyStep { records, next, buckets: Some(self.copy_small_buckets(reader)?) });
+        };
+        if takes_older {
             let older = history.chunk(oldest, Direction::Descending, CHUNK_BYTES)?;
-            next.oldest = older.records.last().filter(|_| !older.is_last).map(|last| last.key.clone());
+            next.oldest = if older.is_last { None } else { older.records.last().map(|last| last.key.clone()) };
             records.extend(older.records);
-            return Ok(CopyStep { records, next, buckets: None });
         }
+        Ok(CopyStep { records, next, buckets: None })
+    }
+
+    /// Reads the small buckets at the end of the copy. A compaction that finished during the copy counts as unfinished
+    /// in them, since the copy may have versions that it removed.
+    fn copy_small_buckets(&self, reader: &BoltReader) -> Result<CopiedBuckets, RestoreError> {
         let mut buckets = copy_buckets(reader, &SMALL_BUCKETS)?;
+
         let meta = buckets.entry(etcd::META).or_default();
         meta.retain(|(key, _)| key != etcd::FINISHED_COMPACTION);
         if self.finished.0 >= 0 {
             meta.push((Bytes::from_static(etcd::FINISHED_COMPACTION), etcd::revision(self.finished).into()));
         }
-        Ok(CopyStep { records, next, buckets: Some(buckets) })
+        Ok(buckets)
     }
 }
 

@@ -16,23 +16,32 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// The revision at which the child began.
+    /// Returns the revision at which the child cluster began.
     pub fn bumped_revision(self) -> i64 {
         self.revision.saturating_add_unsigned(self.bump)
     }
 
+    /// Parses the text that `Display` writes. `None` if its revision or its bump is invalid.
     pub fn parse(text: &str) -> Option<Self> {
-        let [branch, revision, bump] = Vec::from_iter(text.split('-'))[..] else { return None };
-        let number = |text| u64::from_str_radix(text, 16).ok();
+        let parts: Vec<&str> = text.split('-').collect();
+        let [branch, revision, bump] = parts[..] else { return None };
+
+        let revision = parse_hex(revision)?.try_into().ok()?;
         let bump = match bump.strip_prefix('g') {
-            Some(steps) => number(steps)?.checked_mul(NOTIFY_BUMP)?,
-            None => number(bump)?,
+            Some(steps) => parse_hex(steps)?.checked_mul(NOTIFY_BUMP)?,
+            None => parse_hex(bump)?,
         };
-        Some(Self { branch: number(branch), revision: number(revision)?.try_into().ok()?, bump })
+        // The branch of a snapshot is empty.
+        Some(Self { branch: parse_hex(branch), revision, bump })
     }
 }
 
-/// `BRANCH-REVISION-BUMP` in hex. It must fit into a file name, so a bump of whole steps is `g` and their number.
+fn parse_hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+/// Writes `BRANCH-REVISION-BUMP` in hex. The text must fit into a file name, so a bump of whole steps is `g` and their
+/// number.
 impl fmt::Display for Parent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(branch) = self.branch {

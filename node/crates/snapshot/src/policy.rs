@@ -5,8 +5,9 @@
 //! kuorumPolicy   the records of `SavedPolicy`, and the chunks of its components; absent if there are none
 //! ```
 //!
-//! The seal has a SHA-256 of the bucket, and the revision of the newest write. etcd keeps both as they are, however
-//! long it runs on the data. A newer write shows that it has, and that the policy is stale.
+//! The *seal* is a record with a SHA-256 of the bucket, and the revision of the newest write. etcd keeps both as they
+//! are, however long it runs on the data. So a newer write shows that etcd has run, and that the policy is *stale*.
+//! A *component* is the WebAssembly code of a plugin. It is stored in chunks.
 
 mod report;
 
@@ -83,12 +84,20 @@ impl PolicyRecords {
             return Ok(None);
         }
         records.extend(policy.chunk_keys().map(|key| (key, None)));
-        let (stored, mut sorter) = (Self::Stored(records, Arc::clone(export)), ExternalSorter::new(dir));
-        match stored.visit(&mut |key, value| Ok(sorter.push(key, &[value])?)).and_then(|()| Ok(sorter.finish()?)) {
+
+        let stored = Self::Stored(records, Arc::clone(export));
+        match stored.copy_to_disk(dir) {
             Ok(sorted) => Ok(Some(Self::Sorted(sorted))),
             Err(SnapshotError::Sorting(_)) => Ok(Some(stored)),
             Err(error) => Err(error),
         }
+    }
+
+    /// Copies the records into a sorter in `dir`, so that they no longer depend on the store.
+    fn copy_to_disk(&self, dir: &Path) -> Result<SortedRecords, SnapshotError> {
+        let mut sorter = ExternalSorter::new(dir);
+        self.visit(&mut |key, value| Ok(sorter.push(key, &[value])?))?;
+        Ok(sorter.finish()?)
     }
 
     /// Visits the records in key order.
@@ -100,17 +109,21 @@ impl PolicyRecords {
                 while let Some((key, value)) = records.next()? {
                     visit(key, value)?;
                 }
-                Ok(())
             }
-            Self::Stored(records, export) => records.iter().try_for_each(|(key, value)| match value {
-                Some(value) => visit(key, value),
-                None => visit(key, &export.sys_get(key)?.ok_or(NO_CHUNK)?),
-            }),
+            Self::Stored(records, export) => {
+                for (key, value) in records {
+                    match value {
+                        Some(value) => visit(key, value)?,
+                        None => visit(key, &export.sys_get(key)?.ok_or(NO_CHUNK)?)?,
+                    }
+                }
+            }
         }
+        Ok(())
     }
 }
 
-/// The seal of these records, in a file whose newest write has this revision.
+/// Encodes the seal of these records, for a file whose newest write has the revision `written`.
 pub(crate) fn seal(records: Option<&PolicyRecords>, written: Revision) -> Result<Vec<u8>, SnapshotError> {
     let mut hash = RecordsHash::default();
     if let Some(records) = records {
@@ -125,12 +138,12 @@ pub(crate) fn seal(records: Option<&PolicyRecords>, written: Revision) -> Result
 
 // ---- restoring
 
-/// Whether a seal is that of an empty policy.
+/// Returns true if a seal is that of an empty policy.
 pub(crate) fn is_empty(seal: &[u8]) -> bool {
     serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.sha256 == RecordsHash::default().hex())
 }
 
-/// Whether Kuorum has made the newest write of a file with this seal. etcd may have run on the data since.
+/// Returns true if Kuorum made the newest write of a file with this seal. That write has the revision `written`.
 pub(crate) fn is_current(seal: &[u8], written: Revision) -> bool {
     serde_json::from_slice::<Seal>(seal).is_ok_and(|seal| seal.revision == written.0)
 }
@@ -145,9 +158,10 @@ pub(crate) struct CarriedPolicy {
 }
 
 fn corrupt(reason: impl std::fmt::Display) -> RestoreError {
-    RestoreError::Policy(format!("the plugins and the quota in it are damaged ({reason}): take another file"))
+    RestoreError::Policy(format!("the saved plugins and quota are corrupt ({reason}): use another snapshot or backup"))
 }
 
+/// Converts an error from reading the policy's bucket. Corruption there leaves the rest of the file usable.
 fn unreadable(error: BoltReadError) -> RestoreError {
     match error {
         BoltReadError::File { .. } | BoltReadError::Page { .. } => corrupt(error),
@@ -164,16 +178,22 @@ impl CarriedPolicy {
         let root = reader.root()?;
         let meta = root.bucket(etcd::META.as_bytes())?.ok_or(RestoreError::NotEtcd)?;
         let bucket = root.bucket(etcd::POLICY.as_bytes()).map_err(unreadable)?;
+
         let seal: Seal = match (meta.get(etcd::POLICY_SEAL)?, &bucket) {
             (Some(seal), _) => serde_json::from_slice(&seal).map_err(|_| corrupt("their checksum can't be read"))?,
             (None, Some(_)) => return Err(corrupt("they have no checksum")),
             (None, None) => return Ok(None),
         };
         if seal.format != FORMAT {
-            let text = format!("the plugins and the quota in it have format {}: run a newer build", seal.format);
+            let text =
+                format!("the saved plugins and quota have the unknown format {}: use a newer Kuorum", seal.format);
             return Err(RestoreError::Policy(text));
         }
-        let (mut hash, mut records, mut chunk_keys) = (RecordsHash::default(), Vec::new(), Vec::new());
+
+        let mut hash = RecordsHash::default();
+        let mut records = Vec::new();
+        let mut chunk_keys = Vec::new();
+        // An empty policy has a seal, but no bucket.
         for record in bucket.iter().flat_map(|bucket| bucket.records()) {
             let record = record.map_err(unreadable)?;
             hash.add(&record.key, &record.value);
@@ -188,16 +208,17 @@ impl CarriedPolicy {
         if hash.hex() != seal.sha256 {
             return Err(corrupt("they do not match their checksum"));
         }
+
         let saved = SavedPolicy::from_records(records).ok_or_else(|| corrupt("a record can't be read"))?;
         let mut expected: Vec<Vec<u8>> = saved.chunk_keys().collect();
         expected.sort_unstable();
         if expected != chunk_keys {
-            return Err(corrupt("a component is incomplete"));
+            return Err(corrupt("a plugin's component is incomplete"));
         }
         Ok(Some(Self { saved, written: Revision(seal.revision), fault: None }))
     }
 
-    /// Like [`CarriedPolicy::read`], and copies the chunks into a new store.
+    /// Reads and checks a file's policy, and copies its chunks into a new store. `None` if the file has no policy.
     pub(crate) fn copy(
         reader: &BoltReader,
         writer: &mut StoreWriter,
@@ -214,7 +235,7 @@ impl CarriedPolicy {
         })
     }
 
-    /// The state of the policy in a file whose newest write has this revision.
+    /// Returns whether the policy is current or stale, in a file whose newest write has the revision `written`.
     pub(crate) fn state(&self, written: Revision) -> PolicyState {
         if written == self.written { PolicyState::Current } else { self.stale() }
     }
@@ -228,12 +249,18 @@ impl CarriedPolicy {
         PolicyReport::of(&self.saved, state)
     }
 
-    /// Repeats a change of the plugins. Returns the chunks to write and to remove.
+    /// Repeats a change of the plugins. Returns the chunks to write and to remove. A change that can't be repeated
+    /// makes [`Self::install`] fail.
     pub(crate) fn replay_plugin(&mut self, command: PluginCommand) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
-        self.saved.replay_plugin(command).unwrap_or_else(|error| {
-            self.fault.get_or_insert_with(|| format!("a change in an incremental backup does not fit: {error}"));
-            Vec::new()
-        })
+        match self.saved.replay_plugin(command) {
+            Ok(chunks) => chunks,
+            Err(error) => {
+                if self.fault.is_none() {
+                    self.fault = Some(format!("a plugin change in an incremental backup can't be applied: {error}"));
+                }
+                Vec::new()
+            }
+        }
     }
 
     pub(crate) fn replay_quota(&mut self, command: QuotaCommand) {
@@ -254,24 +281,32 @@ impl CarriedPolicy {
         if let Some(fault) = self.fault {
             return Err(corrupt(fault));
         }
+
         let mut report = self.report(state);
         for revision in &mut report.revisions {
-            if revision.decide(store, state)? {
+            revision.decide_mode(store, state)?;
+            if revision.off_reason.is_some() {
                 self.saved.switch_off(&revision.name, revision.number);
             }
             if revision.are_notices_paused {
                 self.saved.pause_notices(&revision.name);
             }
         }
+
         self.saved.drop_pending_backups();
         if state != PolicyState::Current {
             self.saved.reset_quota();
         }
-        self.saved.drop_uploads().iter().for_each(|key| writer.sys_remove(key));
-        let (records, mut hash) = (self.saved.to_store_records(), RecordsHash::default());
+        for key in &self.saved.drop_uploads() {
+            writer.sys_remove(key);
+        }
+
+        let records = self.saved.to_store_records();
         if records.is_empty() {
             return Ok((report, cluster_id));
         }
+
+        let mut hash = RecordsHash::default();
         for (key, record) in records {
             hash.add(&key, &record);
             writer.sys_put(&key, record);

@@ -39,13 +39,14 @@ const TIMES_MAX: usize = 65_536;
 /// revisions since its last call, ascending.
 pub type HistoryReader = Box<dyn FnMut(&Store, &[DatedRevisions]) -> io::Result<()>>;
 
+/// Applies Raft entries to a restored store, and collects what the restore reports about them.
 pub struct Replay {
     store: Store,
     /// A directory on the store's disk.
     dir: PathBuf,
     /// The store's size after the last removal of compacted history.
     reclaimed_at_bytes: u64,
-    /// Whether an entry has compacted history since then.
+    /// True if an entry has compacted history since the last removal.
     has_garbage: bool,
     applier: Applier,
     epoch: PolicyEpoch,
@@ -58,9 +59,9 @@ pub struct Replay {
     pub verified_revision: Revision,
     /// The Unix time of the state reached, if backups record it.
     pub at_ms: Option<u64>,
-    /// True if the backups may lack some of what happened at the revision that was asked for.
+    /// True if the backups may be missing some of what happened at the revision that was asked for.
     pub is_partial: bool,
-    /// Says of each backup that the restore has avoided what is wrong with it.
+    /// For each backup that the restore has skipped, a text that says what is wrong with it.
     pub passed_over: Vec<String>,
     /// The last entry that changed users, leases or alarms since the last new revision.
     pub(crate) last_non_kv_change: Option<Index>,
@@ -73,7 +74,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `ttl_seconds_min` is the minimum lease TTL of the new cluster.
+    /// Loads the leases, alarms and users of the store, to apply entries to it. `ttl_seconds_min` is the minimum lease
+    /// TTL of the new cluster.
     pub(crate) fn new(
         store: &Store,
         writer: StoreWriter,
@@ -82,10 +84,13 @@ impl Replay {
         applied: LastApplied,
         ttl_seconds_min: i64,
     ) -> Result<Self, StorageError> {
-        let (leases, alarms, registry) = (Leases::new(ttl_seconds_min), Alarms::default(), PluginRegistry::default());
+        let leases = Leases::new(ttl_seconds_min);
+        let alarms = Alarms::default();
+        let registry = PluginRegistry::default();
         apply::recover(store, &leases, &alarms, &registry)?;
         let auth = Auth::default();
         apply::auth::recover(store, &auth)?;
+
         let epoch = registry.epoch();
         let applier = Applier::new(writer, leases, alarms, Members::new(Vec::new()), registry);
         Ok(Self {
@@ -117,10 +122,12 @@ impl Replay {
         self.applier.compacted()
     }
 
-    /// Whether an entry would make a new revision.
+    /// Returns true if an entry would make a new revision. An entry that can't be decoded makes none.
     pub fn would_write(&mut self, data: &Bytes) -> Result<bool, StorageError> {
-        let decoded = Command::decode(EntryKind::Normal, data.clone());
-        decoded.map_or(Ok(false), |(_, command)| self.applier.would_write(&command))
+        match Command::decode(EntryKind::Normal, data.clone()) {
+            Ok((_, command)) => self.applier.would_write(&command),
+            Err(_) => Ok(false),
+        }
     }
 
     /// Applies an entry. Returns false if it is refused.
@@ -128,7 +135,8 @@ impl Replay {
         if let Ok((header, command)) = Command::decode(EntryKind::Normal, data.clone()) {
             self.time_event = TimeEvent::of(&command);
             if matches!(command, Command::Plugin(_) | Command::Quota(_)) {
-                return self.change_policy(command).map(|()| true);
+                self.change_policy(command)?;
+                return Ok(true);
             }
             // The members of a new cluster do not follow from those of the old one.
             if matches!(command, Command::MemberAttributes(_)) {
@@ -136,34 +144,49 @@ impl Replay {
             }
             // A new cluster gets a feature level of its own.
             if let Command::Level(change) = &command {
-                return Level(change.level).check_known(format_args!("Raft entry {index}")).map(|_| true);
+                Level(change.level).check_known(format_args!("Raft entry {index}"))?;
+                return Ok(true);
             }
+
+            // The reader must see the history before a compaction removes it.
             if matches!(command, Command::Compact(_)) {
                 self.read_history()?;
             }
             // The entry passed admission under the policies of its time.
             self.epoch.set(header.policy_epoch);
-            let is_non_kv = match &command {
-                Command::Auth(change) => !matches!(**change, AuthChange::Authenticate(_)),
-                Command::Alarm(request) => request.action() != AlarmAction::Get,
-                command => matches!(command, Command::LeaseGrant(_) | Command::LeaseRevoke(_)),
-            };
-            self.last_non_kv_change = is_non_kv.then_some(index).or(self.last_non_kv_change);
+            if is_non_kv_change(&command) {
+                self.last_non_kv_change = Some(index);
+            }
         }
-        let revision = self.revision();
+
+        let revision_before = self.revision();
         let entry = LogEntry { term: self.applied.term, index, kind: EntryKind::Normal, data };
         let outcome = self.applier.apply(entry, EntryOrigin::Remote)?;
-        self.last_non_kv_change.take_if(|_| self.applier.revision() > revision);
+        if self.revision() > revision_before {
+            self.last_non_kv_change = None;
+        }
+
+        self.commit_if_due()?;
+        Ok(outcome.is_ok())
+    }
+
+    /// Commits after a compaction, or when the batch is full. After a compaction, also frees disk space if the store
+    /// has grown enough.
+    fn commit_if_due(&mut self) -> Result<(), StorageError> {
         let has_compacted = !self.applier.take_compactions().is_empty();
         if self.applier.is_batch_full() || has_compacted {
             self.commit()?;
         }
-        self.has_garbage |= has_compacted;
+        if !has_compacted {
+            return Ok(());
+        }
+
+        self.has_garbage = true;
         let growth_bytes = GROWTH_BYTES_MIN.max(self.reclaimed_at_bytes / GROWTH_DIVISOR);
-        if has_compacted && self.store.sizes().allocated_bytes >= self.reclaimed_at_bytes + growth_bytes {
+        if self.store.sizes().allocated_bytes >= self.reclaimed_at_bytes + growth_bytes {
             self.reclaim()?;
         }
-        Ok(outcome.is_ok())
+        Ok(())
     }
 
     /// Notes the time of the entry that was applied last. The store was at the revision `before` until then.
@@ -180,19 +203,26 @@ impl Replay {
         if self.applier.revision() > before {
             dating.add_write(before.next(), at_ms);
         }
-        if dating.records.len() < TIMES_MAX { Ok(()) } else { self.read_history() }
+
+        if dating.records.len() >= TIMES_MAX {
+            self.read_history()?;
+        }
+        Ok(())
     }
 
     /// Shows the history so far to its reader, if there is one.
     pub(crate) fn read_history(&mut self) -> Result<(), StorageError> {
         let Some(mut reader) = self.history_reader.take() else { return Ok(()) };
         self.commit()?;
+
         let times = self.dating.as_mut().map(|dating| std::mem::take(&mut dating.records));
         let read = reader(&self.store, &times.unwrap_or_default());
         self.history_reader = Some(reader);
         read.map_err(|source| StorageError::Io { path: self.dir.clone(), source })
     }
 
+    /// Repeats a change of the plugins or the quota, and writes its chunks to the store. Does nothing if the policy is
+    /// not restored.
     fn change_policy(&mut self, command: Command) -> Result<(), StorageError> {
         let Some(policy) = &mut self.policy else { return Ok(()) };
         if let Command::Quota(change) = command {
@@ -200,13 +230,16 @@ impl Replay {
         } else if let Command::Plugin(change) = command {
             let chunks = policy.replay_plugin(*change);
             if !chunks.is_empty() {
-                chunks.into_iter().for_each(|chunk| self.applier.save_record(chunk));
+                for chunk in chunks {
+                    self.applier.save_record(chunk);
+                }
                 self.commit()?;
             }
         }
         Ok(())
     }
 
+    /// Commits the open batch. Fails if the disk is full, or has only its reserve left.
     fn commit(&mut self) -> Result<(), StorageError> {
         // On a full disk a commit waits for space, and here nothing would free any.
         self.store.check_commit_space(0)?;
@@ -217,21 +250,21 @@ impl Replay {
     /// Frees the disk space of compacted history, as far as the disk has space for that work.
     fn reclaim(&mut self) -> Result<(), StorageError> {
         let store = &self.store;
-        let unless_full = |done: Result<(), StorageError>| match done {
-            Err(StorageError::NoSpace { .. }) => Ok(()),
-            done => done,
-        };
         // A compaction keeps the changes that no index checkpoint covers.
-        unless_full(store.checkpoint_index())?;
-        unless_full(store.compact_physically(store.compacted(), &mut || {}).and_then(|_| store.defragment()))?;
-        (self.reclaimed_at_bytes, self.has_garbage) = (store.sizes().allocated_bytes, false);
+        ignore_full_disk(store.checkpoint_index())?;
+        ignore_full_disk(store.compact_physically(store.compacted(), &mut || {}).and_then(|_| store.defragment()))?;
+
+        self.reclaimed_at_bytes = store.sizes().allocated_bytes;
+        self.has_garbage = false;
         Ok(())
     }
 
-    /// HashKV as of the last entry.
+    /// Commits, and returns HashKV as of the last entry.
     pub fn hash(&mut self) -> Result<KvHash, ReadError> {
         self.applier.commit(self.applied)?;
-        Ok(*self.last_hash.insert(current_hash(&self.store, self.last_hash)?))
+        let hash = current_hash(&self.store, self.last_hash)?;
+        self.last_hash = Some(hash);
+        Ok(hash)
     }
 
     /// Commits, and gives back the writer and the policy.
@@ -245,8 +278,30 @@ impl Replay {
     }
 }
 
-/// The store's HashKV. That takes a scan, unless the history has not changed since the `last` hash.
+/// Returns true if a command may change users, leases or alarms. HashKV does not cover those.
+fn is_non_kv_change(command: &Command) -> bool {
+    match command {
+        Command::Auth(change) => !matches!(**change, AuthChange::Authenticate(_)),
+        Command::Alarm(request) => request.action() != AlarmAction::Get,
+        command => matches!(command, Command::LeaseGrant(_) | Command::LeaseRevoke(_)),
+    }
+}
+
+/// Treats a full disk as success, for work that only frees space.
+fn ignore_full_disk(result: Result<(), StorageError>) -> Result<(), StorageError> {
+    match result {
+        Err(StorageError::NoSpace { .. }) => Ok(()),
+        other => other,
+    }
+}
+
+/// Returns the store's HashKV. That takes a scan, unless the history has not changed since the `last` hash.
 pub(crate) fn current_hash(store: &Store, last: Option<KvHash>) -> Result<KvHash, ReadError> {
-    let is_current = |last: &KvHash| (last.revision, last.compact_revision) == (store.revision(), store.compacted().0);
-    last.filter(is_current).map_or_else(|| store.hash(0), Ok)
+    if let Some(last) = last
+        && last.revision == store.revision()
+        && last.compact_revision == store.compacted().0
+    {
+        return Ok(last);
+    }
+    store.hash(0)
 }

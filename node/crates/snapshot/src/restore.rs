@@ -1,9 +1,8 @@
 //! Restores a store from a snapshot.
 //!
 //! The file is only read. Its large values go straight to value files, and the rest of its MVCC history is sorted by
-//! key, which shows what each change replaced. The changes are
-//! then sorted back by revision. Finally the new store's whole history is compared with the file's. See
-//! [`super::history`].
+//! key, which shows what each change replaced. The changes are then sorted back by revision. Finally the new store's
+//! whole history is compared with the file's. See [`super::history`].
 //!
 //! The sort files shrink while the store grows, so a restore needs little more disk space than the store.
 
@@ -27,8 +26,8 @@ use kuorum_store::mvcc::{self, InitialState, LastApplied, MvccOptions, Store, St
 use kuorum_store::storage::{Record, StorageError};
 use kuorum_wal::Index;
 
-use super::bolt::BoltReader;
-use super::buckets::{Buckets, Compactions, key_bucket};
+use super::bolt::{BoltReadError, BoltReader};
+use super::buckets::{Buckets, key_bucket};
 use super::error::RestoreError;
 use super::etcd;
 use super::etcd_dir::EtcdDataDir;
@@ -68,8 +67,11 @@ pub struct RestoreSource {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum HashCheck {
+    /// A missing hash is accepted, and a wrong one only gives a warning.
     Skipped,
+    /// The hash is verified when the file is opened.
     Now,
+    /// The hash may be verified while the store is built.
     InRestore,
 }
 
@@ -83,12 +85,41 @@ struct ImportedFile {
     bump: u64,
 }
 
+/// The state that a restore has reached before any bump. [`RestoreSummary`] explains the fields.
+struct ReachedPoint {
+    revision: Revision,
+    verified_revision: Revision,
+    at_ms: Option<u64>,
+    is_partial: bool,
+    passed_over: Vec<String>,
+}
+
+impl ReachedPoint {
+    /// Returns the state of a file at this revision, without a replay.
+    fn of_file(revision: Revision) -> Self {
+        Self { revision, verified_revision: Revision(0), at_ms: None, is_partial: false, passed_over: Vec::new() }
+    }
+
+    /// Returns the state at the end of a replay, and takes its list of skipped backups.
+    fn take_from(replay: &mut Replay) -> Self {
+        Self {
+            revision: replay.revision(),
+            verified_revision: replay.verified_revision,
+            at_ms: replay.at_ms,
+            is_partial: replay.is_partial,
+            passed_over: std::mem::take(&mut replay.passed_over),
+        }
+    }
+}
+
 /// The arguments of [`RestoreSource::restore`] that shape the new store.
 #[derive(Clone, Copy)]
 struct Destination<'a> {
     target: &'a RestoreTarget<'a>,
     bump: u64,
     dir: &'a Path,
+    /// All threads that the restore may use.
+    threads: Threads,
 }
 
 /// Replays the Raft entries that follow a snapshot.
@@ -100,8 +131,8 @@ type ExtraBump = Box<dyn FnOnce(ClusterId, Revision) -> u64>;
 /// The member that the store is restored for.
 pub struct RestoreTarget<'a> {
     pub identity: MemberIdentity,
-    /// Whether the restore founds a new cluster. The cluster id is then derived from the snapshot. A restored policy
-    /// always changes it.
+    /// True if the restore bootstraps a new cluster. The cluster id is then derived from the snapshot. A restored
+    /// policy always changes it.
     pub is_new_cluster: bool,
     pub members: &'a Members,
     /// The applied index and term of the new store.
@@ -127,9 +158,9 @@ pub struct RestoreSummary {
     pub parent: Parent,
     /// The Unix time of the restored state. Only backups record it.
     pub at_ms: Option<u64>,
-    /// True if the backups may lack some of what happened between that revision and the next.
+    /// True if the backups may be missing some of what happened between that revision and the next.
     pub is_partial: bool,
-    /// Says of each backup that the restore has avoided what is wrong with it.
+    /// For each backup that the restore has skipped, a text that says what is wrong with it.
     pub passed_over: Vec<String>,
     pub is_auth_enabled: bool,
     pub has_value_files: bool,
@@ -139,21 +170,25 @@ pub struct RestoreSummary {
 }
 
 impl RestoreSummary {
-    /// Lines for the operator: the restore point, whether authentication is on, and the plugins and the quota.
+    /// Returns lines for the operator: the restore point, whether authentication is on, and the plugins and the quota.
     pub fn report(&self) -> Vec<String> {
         let revision = self.parent.revision;
         let time = self.at_ms.map(|at_ms| format!(" as of {}", date::exact(at_ms))).unwrap_or_default();
         let auth = if self.is_auth_enabled { "on" } else { "off" };
         let mut lines = vec![format!("Restored revision {revision}{time}. Authentication is {auth}.")];
-        let shown = self.passed_over.iter().take(PASSED_OVER_SHOWN_MAX);
-        lines.extend(shown.map(|fault| format!("Passed over: {fault}")));
-        if let Some(more) = self.passed_over.len().checked_sub(PASSED_OVER_SHOWN_MAX).filter(|more| *more > 0) {
-            lines.push(format!("Passed over {more} more."));
+
+        for fault in self.passed_over.iter().take(PASSED_OVER_SHOWN_MAX) {
+            lines.push(format!("Passed over: {fault}"));
         }
+        let not_shown = self.passed_over.len().saturating_sub(PASSED_OVER_SHOWN_MAX);
+        if not_shown > 0 {
+            lines.push(format!("Passed over {not_shown} more unusable backups."));
+        }
+
         if self.is_partial {
             lines.push(format!(
-                "The backups that follow revision {revision} are missing or corrupt. Later changes of users, leases \
-                 and alarms, and of plugins and the quota, at this revision may be missing."
+                "The backups that follow revision {revision} are missing or corrupt. Changes of users, leases, alarms, \
+             plugins or the quota between that revision and the next may be missing."
             ));
         }
         lines.extend(self.policy.lines());
@@ -168,15 +203,18 @@ impl RestoreSource {
         Self::open_with(path, if skip_hash_check { HashCheck::Skipped } else { HashCheck::Now }, keys)
     }
 
-    /// Like [`Self::open`] with a hash check, but [`Self::restore`] may make that check, while it builds the store.
+    /// Opens a source whose file must end with a matching hash. To save time, [`Self::restore`] may verify that hash
+    /// while it builds the store.
     pub fn open_for_restore(path: &Path, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         Self::open_with(path, HashCheck::InRestore, keys)
     }
 
+    /// Opens a file or an etcd data directory. `check` says when a file's hash is verified.
     fn open_with(path: &Path, check: HashCheck, keys: &DecryptionKeys) -> Result<Self, RestoreError> {
         if path.is_dir() {
             return Ok(EtcdDataDir::open(&path.join(SNAP_DIR), &path.join(WAL_DIR), 0)?.into_source());
         }
+
         let file = files::named::open(path).map_err(RestoreError::Open)?;
         let reader = match Plaintext::open(file, keys).map_err(RestoreError::Open)? {
             Plaintext::Unencrypted(file) if check == HashCheck::InRestore => {
@@ -189,29 +227,32 @@ impl RestoreSource {
                 };
             }
             Plaintext::Unencrypted(file) => BoltReader::open(file)?,
-            content @ (Plaintext::Decrypted { .. } | Plaintext::Compressed(_)) => BoltReader::of(content)?,
+            content @ (Plaintext::Decrypted { .. } | Plaintext::Compressed(_)) => BoltReader::open_unlocked(content)?,
         };
-        match (reader.check_hash(), check) {
-            (Ok(true), _) | (Ok(false), HashCheck::Skipped) => {}
-            (Err(error), HashCheck::Skipped) => {
-                warn!("the snapshot fails its hash check, and may be damaged", error = error.to_string());
+
+        let has_hash = reader.check_hash();
+        if check == HashCheck::Skipped {
+            if let Err(error) = has_hash {
+                warn!("the snapshot fails its hash check, and may be corrupt", error = error.to_string());
             }
-            (Ok(false), _) => return Err(RestoreError::NoHash),
-            (Err(error), _) => return Err(error.into()),
+        } else if !has_hash? {
+            return Err(RestoreError::NoHash);
         }
         Self::new(reader)
     }
 
     /// Opens the database of a stopped etcd, which has no trailing hash.
     pub(crate) fn database(path: &Path) -> Result<Self, RestoreError> {
-        Self::new(BoltReader::open(files::named::open(path).map_err(RestoreError::Open)?)?)
+        Self::new(crate::open_database(path)?)
     }
 
+    /// Makes a source of an open file. Refuses a database that is not etcd's.
     fn new(reader: BoltReader) -> Result<Self, RestoreError> {
         key_bucket(&reader)?;
         Self::of(Buckets::File(reader), None)
     }
 
+    /// Makes a source of these buckets. Refuses those of a newer etcd or Kuorum.
     pub(crate) fn of(buckets: Buckets, history: Option<HistorySorter>) -> Result<Self, RestoreError> {
         buckets.check_version()?;
         Ok(Self {
@@ -228,21 +269,20 @@ impl RestoreSource {
         })
     }
 
-    /// Whether the file has plugins or a quota.
+    /// Returns true if the file has plugins or a quota.
     pub fn has_policy(&self) -> Result<bool, RestoreError> {
         self.buckets.has_policy()
     }
 
-    /// The members that the file names.
+    /// Returns the ids of the members that the file names.
     pub fn member_ids(&self) -> Result<Vec<MemberId>, RestoreError> {
         let records = self.buckets.records(etcd::MEMBERS)?;
         Ok(records.iter().filter_map(|(key, _)| etcd::parse_member_key(key)).collect())
     }
 
-    /// The file's compacted revision, before any replay. -1 where nothing was compacted.
+    /// Returns the file's compacted revision, before any replay. -1 where nothing was compacted.
     pub fn compacted(&self) -> Result<Revision, RestoreError> {
-        let Compactions { scheduled, finished } = self.buckets.compactions()?;
-        Ok(scheduled.max(finished))
+        Ok(self.buckets.compactions()?.newest())
     }
 
     /// Leaves out the plugins and the quota.
@@ -264,7 +304,7 @@ impl RestoreSource {
         Self { extra_bump: Some(extra_bump), ..self }
     }
 
-    /// The last Raft index in the snapshot. 0 if it is not recorded.
+    /// Returns the index of the last Raft entry in the snapshot. 0 if it is not recorded.
     pub fn index(&self) -> Result<Index, RestoreError> {
         self.buckets.index()
     }
@@ -288,25 +328,25 @@ impl RestoreSource {
         let threads = if matches!(self.buckets, Buckets::File(_)) { Threads::of_cores() } else { Threads::ONE };
         let checkpoint = options.checkpoint_path.clone();
         let options = MvccOptions { value_cache_bytes: CACHE_BYTES, block_cache_bytes: CACHE_BYTES, ..options };
-        let (mut import, copied) = (StoreImport::for_restore(store_dir, options)?, self.history.take());
-        let build = |reading: Threads| {
-            let history = match &self.buckets {
-                Buckets::File(reader) => HistorySorter::of_file(reader, dir, &mut import, threads, reading)?,
-                Buckets::Copied(_) => copied.unwrap_or_else(|| HistorySorter::new(dir)),
-            };
-            self.import(history, import, Destination { target, bump, dir }, threads)
-        };
+        let import = StoreImport::for_restore(store_dir, options)?;
+        let copied = self.history.take();
+
+        let destination = Destination { target, bump, dir, threads };
+        let build = |reading: Threads| self.import(copied, import, destination, reading);
         let (verified, file) = match &self.buckets {
             Buckets::File(reader) if self.is_hash_pending => beside_hash_check(reader, threads, build)?,
             Buckets::File(_) | Buckets::Copied(_) => build(threads)?,
         };
+
         let store = verified.store.clone();
         let summary = self.complete(verified, target, file, dir)?;
-        // A replay may have written one, and a start takes that for a sign of other data.
+
+        // A replay may have written an index checkpoint, and a start takes that for a sign of other data.
         if checkpoint.exists() {
             std::fs::remove_file(checkpoint)?;
         }
-        // Nobody starts on the store of a member's verification, and no outage waits for that of a follower.
+        // A saved key index speeds up the first start. With a single thread nobody waits for that: the store is then
+        // for the verification of a backup, or is the copy of a running etcd.
         if threads != Threads::ONE {
             store.leave_index();
         }
@@ -314,34 +354,45 @@ impl RestoreSource {
     }
 
     /// Writes the history and the state into the new store, and verifies it.
+    ///
+    /// `copied` is the history of a running etcd. That of a file is read here, with the threads of `reading`.
     fn import(
         &self,
-        history: HistorySorter,
-        import: StoreImport,
-        Destination { target, bump, dir }: Destination<'_>,
-        threads: Threads,
+        copied: Option<HistorySorter>,
+        mut import: StoreImport,
+        Destination { target, bump, dir, threads }: Destination<'_>,
+        reading: Threads,
     ) -> Result<(VerifiedStore, ImportedFile), RestoreError> {
-        let history = history.finish()?;
+        let sorter = match &self.buckets {
+            Buckets::File(reader) => HistorySorter::of_file(reader, dir, &mut import, threads, reading)?,
+            Buckets::Copied(_) => copied.unwrap_or_else(|| HistorySorter::new(dir)),
+        };
+        let history = sorter.finish()?;
         let HistoryTotals { newest, written, written_bytes, digest } = history.totals;
-        let Compactions { scheduled, finished } = self.buckets.compactions()?;
-        let last = newest.max(scheduled).max(finished).max(Revision::INITIAL);
+
+        let compactions = self.buckets.compactions()?;
+        let last = newest.max(compactions.newest()).max(Revision::INITIAL);
         if last > Revision::RESTORED_MAX {
             return Err(RestoreError::RevisionsExhausted { revision: last });
         }
+
         // Entries that follow the snapshot are replayed at their own revisions, so the bump comes after them.
         let revision = if self.replay_fn.is_some() { last } else { bumped(last, bump)? };
-        let compacted = if revision > last { revision } else { scheduled.max(finished) };
-        let state = InitialState { applied: target.applied, revision, compacted, removed: finished, written_bytes };
+        let compacted = if revision > last { revision } else { compactions.newest() };
+        let state =
+            InitialState { applied: target.applied, revision, compacted, removed: compactions.finished, written_bytes };
         let sys_records = self.sys_records(target, state)?;
-        // Values do not affect the cluster id. The corruption check compares them once the members serve.
-        let figures = [revision.0.unsigned_abs(), digest.count, written_bytes];
-        let cluster_id = match target.is_new_cluster {
-            true => target.identity.cluster_id.restored(figures),
-            false => target.identity.cluster_id,
-        };
+
+        let mut cluster_id = target.identity.cluster_id;
+        if target.is_new_cluster {
+            // Values do not affect the cluster id. The corruption check compares them once the members serve.
+            cluster_id = cluster_id.restored([revision.0.unsigned_abs(), digest.count, written_bytes]);
+        }
         let identity_record = (cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
+
         let plan = StorePlan { dir, import, state, sys_records, identity_record };
-        Ok((history.into_store(plan, threads)?, ImportedFile { cluster_id, last, written, bump }))
+        let verified = history.into_store(plan, threads)?;
+        Ok((verified, ImportedFile { cluster_id, last, written, bump }))
     }
 
     /// Adds the policy and the entries that follow the file to an imported store, and makes it durable.
@@ -357,8 +408,8 @@ impl RestoreSource {
             Buckets::File(_) | Buckets::Copied(_) => None,
         };
         writer.commit(target.applied)?;
-        let (mut verified_revision, mut source_revision, mut at_ms, mut is_partial) = (Revision(0), last, None, false);
-        let mut passed_over = Vec::new();
+
+        let mut reached = ReachedPoint::of_file(last);
         let needs_hash = self.history_reader.is_none();
         if let Some(replay_fn) = self.replay_fn {
             let mut replay = Replay::new(store, writer, dir, policy, target.applied, target.ttl_seconds_min)?;
@@ -366,23 +417,25 @@ impl RestoreSource {
             replay.history_reader = self.history_reader;
             replay_fn(&mut replay)?;
             replay.read_history()?;
-            (verified_revision, source_revision) = (replay.verified_revision, replay.revision());
-            (at_ms, is_partial) = (replay.at_ms, replay.is_partial);
-            passed_over = std::mem::take(&mut replay.passed_over);
+            reached = ReachedPoint::take_from(&mut replay);
+
             if target.is_new_cluster && needs_hash {
                 // Members restored to different points must get different cluster ids, though they began with the same
                 // file.
                 hash = replay.hash().map_err(hash_error)?;
                 cluster_id = cluster_id.restored([hash.revision.0.unsigned_abs(), hash.hash.into(), bump]);
                 // The hash covers keys alone.
-                cluster_id =
-                    replay.last_non_kv_change.map_or(cluster_id, |index| cluster_id.restored([index.get(), 0, 0]));
+                if let Some(index) = replay.last_non_kv_change {
+                    cluster_id = cluster_id.restored([index.get(), 0, 0]);
+                }
             }
+
             (writer, policy) = replay.finish()?;
             if bump > 0 {
-                writer.bump_revision(bumped(source_revision, bump)?);
+                writer.bump_revision(bumped(reached.revision, bump)?);
             }
         }
+
         let (policy, base_cluster_id) = match policy {
             Some(policy) => {
                 let state = if self.is_policy_stale { policy.stale() } else { policy.state(written) };
@@ -391,7 +444,8 @@ impl RestoreSource {
             None if self.skips_policy => (PolicyReport::none(PolicyState::Skipped), cluster_id),
             None => (PolicyReport::none(PolicyState::Absent), cluster_id),
         };
-        let extra = self.extra_bump.map_or(0, |extra_bump| extra_bump(base_cluster_id, source_revision));
+
+        let extra = self.extra_bump.map_or(0, |extra_bump| extra_bump(base_cluster_id, reached.revision));
         if extra > 0 {
             writer.bump_revision(bumped(writer.revision(), extra)?);
         }
@@ -399,18 +453,22 @@ impl RestoreSource {
         writer.sys_put(cluster::IDENTITY_KEY, MemberIdentity { cluster_id, ..target.identity }.to_record());
         writer.commit(target.applied)?;
         store.persist()?;
+
+        if needs_hash {
+            hash = current_hash(store, Some(hash)).map_err(hash_error)?;
+        }
         Ok(RestoreSummary {
             revision: store.revision(),
             compacted: store.compacted(),
             keys: store.key_count(),
-            hash: if needs_hash { current_hash(store, Some(hash)).map_err(hash_error)?.hash } else { hash.hash },
+            hash: hash.hash,
             cluster_id,
             base_cluster_id,
-            verified_revision,
-            parent: Parent { branch: self.branch, revision: source_revision.0, bump: bump + extra },
-            at_ms,
-            is_partial,
-            passed_over,
+            verified_revision: reached.verified_revision,
+            parent: Parent { branch: self.branch, revision: reached.revision.0, bump: bump + extra },
+            at_ms: reached.at_ms,
+            is_partial: reached.is_partial,
+            passed_over: reached.passed_over,
             is_auth_enabled: is_auth_enabled(store)?,
             has_value_files: store.has_value_files(),
             policy,
@@ -418,22 +476,29 @@ impl RestoreSource {
         })
     }
 
-    /// The records of the keyspace `sys`, sorted.
+    /// Makes the sorted records of the keyspace `sys`: the new members, and the file's alarms, leases and users.
     fn sys_records(&self, target: &RestoreTarget<'_>, state: InitialState) -> Result<Vec<Record>, RestoreError> {
         let mut sys: Vec<Record> = Vec::new();
-        sys.extend(state.to_records().into_iter().map(|(key, value)| (Bytes::from_static(key), value.into())));
-        sys.extend(target.members.to_records().into_iter().map(|(key, value)| (Bytes::from_static(key), value.into())));
+        for (key, value) in state.to_records() {
+            sys.push((Bytes::from_static(key), value.into()));
+        }
+        for (key, value) in target.members.to_records() {
+            sys.push((Bytes::from_static(key), value.into()));
+        }
         if !target.is_new_cluster {
             sys.push((Bytes::from_static(VERSIONS_KEY), target.members.versions().to_record().into()));
         }
+
         sys.push((Bytes::from_static(alarm::RECORD_KEY), self.buckets.alarms()?.to_record().into()));
         for Lease { id, ttl, remaining_ttl } in self.buckets.leases()? {
             let granted = StoredLease { id: LeaseId(id), ttl_seconds: ttl, remaining_ttl_seconds: remaining_ttl };
             let record = granted.to_record();
             sys.push((record.name.into(), record.value.expect("a lease that was granted has a record").into()));
         }
-        let users = self.buckets.users()?.to_records();
-        sys.extend(users.into_iter().map(|(key, value)| (key.into(), value.into())));
+        for (key, value) in self.buckets.users()?.to_records() {
+            sys.push((key.into(), value.into()));
+        }
+
         sys.sort_unstable();
         Ok(sys)
     }
@@ -449,28 +514,36 @@ fn beside_hash_check<T>(
     build: impl FnOnce(Threads) -> Result<T, RestoreError>,
 ) -> Result<T, RestoreError> {
     let is_built = AtomicBool::new(false);
-    let check = || {
-        let (mut progress, mut done_bytes) = (Progress::new("checking the hash", reader.database_bytes()), 0);
-        reader.compare_hash(Threads::ONE, &mut |bytes| {
-            done_bytes += bytes;
-            // Until then, the build shows its own progress.
-            if is_built.load(Ordering::Relaxed) {
-                progress.set(done_bytes);
-            }
-        })
-    };
+    let check = || check_hash_in_background(reader, &is_built);
     let (checked, built) = threads.join("restore-hash", check, || {
         let built = build(Threads::up_to(threads.count() - 1));
         is_built.store(true, Ordering::Relaxed);
         built
     });
+
     checked?;
     built
 }
 
+/// Verifies a file's SHA-256 on one thread. Shows no progress until `is_built` is set, since the build shows its own.
+fn check_hash_in_background(reader: &BoltReader, is_built: &AtomicBool) -> Result<(), BoltReadError> {
+    let mut progress = Progress::new("checking the hash", reader.database_bytes());
+    let mut done_bytes = 0;
+    reader.compare_hash(Threads::ONE, &mut |bytes| {
+        done_bytes += bytes;
+        if is_built.load(Ordering::Relaxed) {
+            progress.set(done_bytes);
+        }
+    })
+}
+
+/// Returns the revision raised by `bump`. Fails if that leaves too few revisions for writes.
 fn bumped(revision: Revision, bump: u64) -> Result<Revision, RestoreError> {
-    let higher = i64::try_from(bump).ok().and_then(|bump| revision.0.checked_add(bump)).map(Revision);
-    higher.filter(|higher| *higher <= Revision::RESTORED_MAX).ok_or(RestoreError::BumpTooLarge)
+    let bump = i64::try_from(bump).map_err(|_| RestoreError::BumpTooLarge)?;
+    match revision.0.checked_add(bump).map(Revision) {
+        Some(higher) if higher <= Revision::RESTORED_MAX => Ok(higher),
+        Some(_) | None => Err(RestoreError::BumpTooLarge),
+    }
 }
 
 fn is_auth_enabled(store: &Store) -> Result<bool, StorageError> {
@@ -479,6 +552,7 @@ fn is_auth_enabled(store: &Store) -> Result<bool, StorageError> {
     Ok(auth.is_enabled())
 }
 
+/// Converts an error from computing the new store's HashKV.
 fn hash_error(error: mvcc::ReadError) -> RestoreError {
     match error {
         mvcc::ReadError::Storage(error) => error.into(),

@@ -10,7 +10,7 @@ use ring::digest::{Context, SHA256};
 
 /// A [`StreamHash`] starts its thread after this many bytes.
 const THREAD_AFTER_BYTES: usize = 4 << 20;
-/// The bytes that it passes on at a time, and the most such chunks that wait.
+/// The bytes that a [`StreamHash`] passes to its thread at a time, and the most such chunks that wait.
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_MAX: usize = 8;
 
@@ -44,13 +44,14 @@ impl Sha256 {
         self.0.update(bytes);
     }
 
-    /// The hash of the bytes so far.
+    /// Returns the hash of the bytes so far.
     pub fn get(&self) -> [u8; 32] {
         self.0.clone().finish().as_ref().try_into().expect("a SHA-256 has 32 bytes")
     }
 }
 
 impl StreamHash {
+    /// Adds bytes to the hash. The caller hashes the start of a stream itself, and passes the rest to a thread.
     pub fn update(&mut self, bytes: &[u8]) {
         if let Some(HashThread { chunk, chunks, .. }) = &mut self.thread {
             chunk.extend_from_slice(bytes);
@@ -60,15 +61,17 @@ impl StreamHash {
             }
             return;
         }
+
         self.hash.update(bytes);
         self.own_bytes += bytes.len();
         if self.own_bytes >= THREAD_AFTER_BYTES && machine::cores() > 1 {
             // If the OS refuses a thread, the caller goes on hashing.
-            (self.thread, self.own_bytes) = (HashThread::start(self.hash.clone()), 0);
+            self.thread = HashThread::start(self.hash.clone());
+            self.own_bytes = 0;
         }
     }
 
-    /// The hash of the bytes so far.
+    /// Returns the hash of the bytes so far. Waits for the thread, if there is one, and ends it.
     pub fn get(&mut self) -> [u8; 32] {
         if let Some(HashThread { chunk, chunks, hash }) = self.thread.take() {
             drop(chunks);
@@ -80,13 +83,16 @@ impl StreamHash {
 }
 
 impl HashThread {
+    /// Starts a thread that continues `hash` with the chunks that it is sent. `None` if the OS refuses a thread.
     fn start(mut hash: Sha256) -> Option<Self> {
         let (chunks, received) = bounded::<Vec<u8>>(CHUNKS_MAX);
-        let run = move || {
-            received.iter().for_each(|chunk| hash.update(&chunk));
+        let thread = thread::Builder::new().name("sha256".into()).spawn(move || {
+            for chunk in received {
+                hash.update(&chunk);
+            }
             hash
-        };
-        Some(Self { chunk: Vec::new(), chunks, hash: thread::Builder::new().name("sha256".into()).spawn(run).ok()? })
+        });
+        Some(Self { chunk: Vec::new(), chunks, hash: thread.ok()? })
     }
 }
 

@@ -16,15 +16,23 @@ const BRANCH_LEAVES: u64 = 100;
 /// The pages of an empty database.
 const EMPTY_PAGES: u64 = 5;
 
-/// The size of a defragmented etcd database with the store's keys and their history.
+/// Estimates the size of a defragmented etcd database with the store's keys and their history.
 pub fn etcd_bytes(store: &Store) -> u64 {
-    let (bytes, current) = (store.in_use_bytes(), store.usage_below(b""));
+    let bytes = store.in_use_bytes();
+    let current = store.usage_below(b"");
+
     // The store does not count its versions. Each revision has one at least, and old ones resemble the current ones.
-    let by_revisions = current.keys.max(store.revision().0.abs_diff(store.compacted().0.max(1)));
-    let by_size = current.bytes.checked_div(current.keys).map_or(0, |mean| bytes / (mean + STORE_OVERHEAD_BYTES));
-    estimate(bytes, by_revisions.max(by_size).max(1))
+    let kept_revisions = store.revision().0.abs_diff(store.compacted().0.max(1));
+    let versions_by_revisions = current.keys.max(kept_revisions);
+    let versions_by_size = match current.bytes.checked_div(current.keys) {
+        Some(mean_bytes) => bytes / (mean_bytes + STORE_OVERHEAD_BYTES),
+        None => 0,
+    };
+
+    estimate(bytes, versions_by_revisions.max(versions_by_size).max(1))
 }
 
+/// Estimates the size that etcd needs for this many versions of equal size, which take `bytes` in the store.
 fn estimate(bytes: u64, versions: u64) -> u64 {
     let page_bytes = PAGE_BYTES as u64;
     let record_bytes = (bytes / versions).saturating_sub(STORE_OVERHEAD_BYTES) + ETCD_OVERHEAD_BYTES;

@@ -74,53 +74,86 @@ struct V2Snapshot {
 }
 
 impl V2History {
+    /// Takes the next entry or snapshot mark of the WAL. After a gap, forgets all that came before.
     pub(crate) fn observe(&mut self, item: SkippedItem<'_>) {
         match item {
-            SkippedItem::Entry(entry) => {
-                if entry.index != self.last.0.next() {
-                    *self = Self { start: Index::new(entry.index.get() - 1), ..Self::default() };
-                }
-                self.last = (entry.index, entry.term);
-                self.events.extend(V2Event::of(entry).map(|event| (entry.index, event)));
-            }
-            SkippedItem::Mark(mark) => {
-                let at = (mark.index, mark.term);
-                if mark.index >= self.last.0 && at != self.last {
-                    // The leader sent a Raft snapshot instead of entries.
-                    *self = Self { start: mark.index, last: at, ..Self::default() };
-                }
-                if mark.index >= self.start {
-                    self.marks.push(at);
-                }
-            }
+            SkippedItem::Entry(entry) => self.observe_entry(entry),
+            SkippedItem::Mark(mark) => self.observe_mark(mark.index, mark.term),
         }
     }
 
-    /// Finds the newest saved state up to entry `applied` from which the WAL continues.
-    pub(crate) fn into_store(mut self, snap_dir: &Path, applied: Index) -> V2Store {
-        let mut marks = self.marks.iter().rev().filter(|(index, _)| *index <= applied);
-        let found = marks.find_map(|&(index, term)| Some((index, V2Snapshot::read(snap_dir, index, term)?)));
-        let found = found.or_else(|| (self.start == Index::new(0)).then(|| (self.start, V2Snapshot::default())));
-        if let Some((saved_at, _)) = found {
-            self.events.retain(|(index, _)| *index > saved_at);
+    fn observe_entry(&mut self, entry: &LogEntry) {
+        let (last_index, _) = self.last;
+        if entry.index != last_index.next() {
+            *self = Self { start: Index::new(entry.index.get() - 1), ..Self::default() };
         }
-        V2Store { saved: found.map(|(_, saved)| saved), events: self.events }
+
+        self.last = (entry.index, entry.term);
+        if let Some(event) = V2Event::decode(entry) {
+            self.events.push((entry.index, event));
+        }
+    }
+
+    fn observe_mark(&mut self, index: Index, term: Term) {
+        let (last_index, _) = self.last;
+        if index >= last_index && (index, term) != self.last {
+            // The leader sent a Raft snapshot instead of entries.
+            *self = Self { start: index, last: (index, term), ..Self::default() };
+        }
+
+        if index >= self.start {
+            self.marks.push((index, term));
+        }
+    }
+
+    /// Builds the store from the newest saved state up to entry `applied`, and the events after that state.
+    pub(crate) fn into_store(mut self, snap_dir: &Path, applied: Index) -> V2Store {
+        let Some((saved_at, saved)) = self.newest_saved_state(snap_dir, applied) else {
+            return V2Store { saved: None, events: self.events };
+        };
+
+        self.events.retain(|(index, _)| *index > saved_at);
+        V2Store { saved: Some(saved), events: self.events }
+    }
+
+    /// Finds the newest saved state up to entry `applied` from which the WAL continues, with its index. `None` if there
+    /// is no intact `.snap` file and the WAL does not begin with the first entry.
+    fn newest_saved_state(&self, snap_dir: &Path, applied: Index) -> Option<(Index, V2Snapshot)> {
+        for &(index, term) in self.marks.iter().rev() {
+            if index <= applied
+                && let Some(saved) = V2Snapshot::read(snap_dir, index, term)
+            {
+                return Some((index, saved));
+            }
+        }
+
+        // Before the first entry, the store is empty.
+        if self.start == Index::new(0) {
+            return Some((self.start, V2Snapshot::default()));
+        }
+        None
     }
 }
 
 impl V2Store {
+    /// Returns true if the store could be rebuilt, so that it knows all members.
     pub(crate) fn is_complete(&self) -> bool {
         self.saved.is_some()
     }
 
-    /// The members as of an entry. `written` are the ids that have records in etcd's database.
+    /// Returns the members as of entry `applied`. `written` are the ids that have records in etcd's database.
+    ///
+    /// # Panics
+    /// Panics unless the store [is complete](Self::is_complete).
     pub(crate) fn members(&self, applied: Index, written: &[MemberId]) -> Members {
-        let saved = self.saved.as_ref().expect("only a whole store is asked");
+        let saved = self.saved.as_ref().expect("the caller has checked that the store is complete");
         let members = Members::with_removed(saved.members.clone(), saved.removed.clone());
+
         for (_, event) in self.events.iter().take_while(|(index, _)| *index <= applied) {
             match event {
                 V2Event::Change(change) => {
                     let mut change = change.clone();
+                    // A member without a record may be a learner that etcd refused for its limit.
                     if let MemberChange::Add { id, learners_max, .. } = &mut change
                         && !written.contains(id)
                     {
@@ -131,7 +164,7 @@ impl V2Store {
                 }
                 V2Event::Published(id, attributes) => {
                     if let Some(member) = members.get(*id) {
-                        members.put(attributes.clone().of(member));
+                        members.put(attributes.clone().apply_to(member));
                     }
                 }
                 V2Event::Set(_) | V2Event::Deleted { .. } => {}
@@ -140,12 +173,14 @@ impl V2Store {
         members
     }
 
-    /// The keys of clients. Those whose TTL has run out since the last `.snap` file are among them.
+    /// Returns the keys of clients. Those whose TTL has run out since the last `.snap` file are among them.
     fn keys(&self) -> BTreeSet<String> {
         let mut keys = self.saved.as_ref().map(|saved| saved.keys.clone()).unwrap_or_default();
         for (_, event) in &self.events {
             match event {
-                V2Event::Set(key) => drop(keys.insert(key.clone())),
+                V2Event::Set(key) => {
+                    keys.insert(key.clone());
+                }
                 V2Event::Deleted { key, is_recursive } => {
                     keys.remove(key);
                     if *is_recursive {
@@ -159,6 +194,7 @@ impl V2Store {
         keys
     }
 
+    /// Logs a warning if clients have keys in the v2 store, since those keys are not taken over.
     pub(crate) fn warn_of_keys(&self, snap_dir: &Path) {
         let keys = self.keys();
         if keys.is_empty() {
@@ -174,7 +210,8 @@ impl V2Store {
 }
 
 impl Attributes {
-    fn of(self, member: Member) -> Member {
+    /// Returns the member with this name and these client URLs.
+    fn apply_to(self, member: Member) -> Member {
         Member { name: self.name, client_urls: self.client_urls.unwrap_or_default(), ..member }
     }
 }
@@ -206,29 +243,43 @@ struct WrappedRequest {
 }
 
 impl V2Request {
-    fn of(entry: &LogEntry) -> Option<Self> {
-        let is_request = |request: &Self| ["PUT", "POST", "DELETE", "QGET", "SYNC"].contains(&&*request.method);
-        let bare = Self::decode(entry.data.clone()).ok().filter(is_request);
-        bare.or_else(|| WrappedRequest::decode(entry.data.clone()).ok()?.request.filter(is_request))
+    /// Decodes the v2 request of an entry, whether it is bare or wrapped in a v3 request. `None` for any other entry.
+    fn from_entry(entry: &LogEntry) -> Option<Self> {
+        if let Ok(bare) = Self::decode(entry.data.clone())
+            && bare.has_v2_method()
+        {
+            return Some(bare);
+        }
+
+        let wrapped = WrappedRequest::decode(entry.data.clone()).ok()?;
+        wrapped.request.filter(Self::has_v2_method)
+    }
+
+    /// Returns true if the method is one of the v2 API. Other protobuf messages may decode as a request by chance.
+    fn has_v2_method(&self) -> bool {
+        matches!(self.method.as_str(), "PUT" | "POST" | "DELETE" | "QGET" | "SYNC")
     }
 }
 
-/// Whether an entry leaves the keys, leases, users and alarms of the v3 API as they are.
+/// Returns true if an entry leaves the keys, leases, users and alarms of the v3 API as they are.
 pub(crate) fn is_not_for_v3(entry: &LogEntry) -> bool {
-    entry.kind == EntryKind::ConfChange || entry.data.is_empty() || V2Request::of(entry).is_some()
+    entry.kind == EntryKind::ConfChange || entry.data.is_empty() || V2Request::from_entry(entry).is_some()
 }
 
 impl V2Event {
-    fn of(entry: &LogEntry) -> Option<Self> {
+    /// Decodes what an entry does to the v2 store. `None` if it changes no member and no key there.
+    fn decode(entry: &LogEntry) -> Option<Self> {
         if entry.kind == EntryKind::ConfChange {
             return MemberChange::decode(&entry.data).ok().map(V2Event::Change);
         }
-        let request = V2Request::of(entry)?;
+
+        let request = V2Request::from_entry(entry)?;
         let path = String::from_utf8_lossy(&request.path);
         if let Some(id) = path.strip_prefix(MEMBERS_PREFIX).and_then(|rest| rest.strip_suffix("/attributes")) {
             let attributes = serde_json::from_slice(&request.value).ok()?;
             return Some(Self::Published(etcd::parse_member_key(id.as_bytes())?, attributes));
         }
+
         let key = path.strip_prefix(KEYS_PREFIX).filter(|key| key.starts_with('/'))?.to_owned();
         // A conditional request creates no key. Its condition is not evaluated, so a key that it deleted may still be
         // reported.
@@ -305,42 +356,58 @@ impl V2Snapshot {
         saved
     }
 
+    /// Decodes the content of a `.snap` file. `None` if its CRC is wrong, or if its members can't be read.
     fn decode(file: Bytes) -> Option<Self> {
         let frame = snappb::Snapshot::decode(file).ok()?;
-        let content = frame.data.filter(|content| Some(crc32c::crc32c(content)) == frame.crc)?;
+        let content = frame.data?;
+        if frame.crc != Some(crc32c::crc32c(&content)) {
+            return None;
+        }
         let snapshot = raftpb::Snapshot::decode(content).ok()?;
-        let (json, membership) = (snapshot.data?, snapshot.metadata?.conf_state?);
+        let json = snapshot.data?;
+        let conf_state = snapshot.metadata?.conf_state?;
+
+        // The members are read without the keys of clients, which may be nested too deep for the JSON parser.
         let cluster = serde_json::from_slice::<V2Json<IgnoredAny>>(&json).ok()?.root.children.cluster?;
         let mut saved = Self::default();
         for (id, node) in cluster.child("members")?.children() {
-            saved.members.push(member(etcd::parse_member_key(id.as_bytes())?, node)?);
+            let id = etcd::parse_member_key(id.as_bytes())?;
+            saved.members.push(parse_member(id, node)?);
         }
-        for (id, _) in cluster.child("removed_members").into_iter().flat_map(V2Node::children) {
-            saved.removed.push(etcd::parse_member_key(id.as_bytes())?);
+        if let Some(removed) = cluster.child("removed_members") {
+            for (id, _) in removed.children() {
+                saved.removed.push(etcd::parse_member_key(id.as_bytes())?);
+            }
         }
+
         // An update of a learner's URLs makes it a voter in the store, and not for Raft.
-        let membership = Membership { voters: membership.voters, learners: membership.learners };
+        let membership = Membership { voters: conf_state.voters, learners: conf_state.learners };
         correct_members(&mut saved.members, &mut saved.removed, &membership);
+
         match serde_json::from_slice::<V2Json<V2Node>>(&json) {
             Ok(all) => all.root.children.keys.unwrap_or_default().add_keys("", &mut saved.keys),
-            Err(_) => drop(saved.keys.insert("(directories nested too deep to list)".to_owned())),
+            Err(_) => {
+                saved.keys.insert("(directories nested too deep to list)".to_owned());
+            }
         }
         Some(saved)
     }
 }
 
-fn member(id: MemberId, node: &V2Node) -> Option<Member> {
+/// Decodes a member from its directory in the store, as a voter. `None` if its attributes are not valid JSON.
+fn parse_member(id: MemberId, node: &V2Node) -> Option<Member> {
     #[derive(Deserialize)]
     struct RaftAttributes {
         #[serde(rename = "peerURLs", default)]
         peer_urls: Option<Vec<String>>,
     }
+
     let RaftAttributes { peer_urls } = serde_json::from_str(&node.child("raftAttributes")?.value).ok()?;
     let attributes = match node.child("attributes") {
         Some(attributes) => serde_json::from_str(&attributes.value).ok()?,
         None => Attributes::default(),
     };
-    Some(attributes.of(Member::unstarted(id, peer_urls.unwrap_or_default(), false)))
+    Some(attributes.apply_to(Member::unstarted(id, peer_urls.unwrap_or_default(), false)))
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Reads a bucket in chunks, from any key and in either direction. Each chunk may come from another transaction.
 
-use std::cmp::Ordering;
-
 use super::error::BoltReadError;
 use super::format::PageKind;
 use super::page::BoltPage;
@@ -19,10 +17,11 @@ pub(crate) enum Direction {
 
 pub(crate) struct Chunk {
     pub(crate) records: Vec<BoltRecord>,
-    /// Whether the bucket has no further record in this direction.
+    /// True if the bucket has no further record in this direction.
     pub(crate) is_last: bool,
 }
 
+/// A depth-first walk through a bucket that collects the records of one chunk.
 struct ChunkWalk<'a> {
     reader: &'a BoltReader,
     from: &'a [u8],
@@ -33,10 +32,16 @@ struct ChunkWalk<'a> {
 }
 
 impl BoltBucket<'_> {
-    /// The records beyond the key `from`, until they exceed `bytes_max`. The bucket must have no nested buckets.
+    /// Reads the records beyond the key `from`, until they reach `bytes_max`. The bucket must have no nested buckets.
     pub(crate) fn chunk(&self, from: &[u8], direction: Direction, bytes_max: usize) -> Result<Chunk, BoltReadError> {
-        let (reader, records) = (self.reader, Vec::new());
-        let mut walk = ChunkWalk { reader, from, direction, bytes_left: bytes_max, pages_left: PAGES_MAX, records };
+        let mut walk = ChunkWalk {
+            reader: self.reader,
+            from,
+            direction,
+            bytes_left: bytes_max,
+            pages_left: PAGES_MAX,
+            records: Vec::new(),
+        };
         let is_last = walk.visit(&self.root, 0)?;
         Ok(Chunk { records: walk.records, is_last })
     }
@@ -49,30 +54,52 @@ impl ChunkWalk<'_> {
             return Err(too_deep(page.id));
         }
         self.pages_left -= 1;
-        let start = page.search(self.from).unwrap_or_else(|next| next.saturating_sub(1));
-        let (indexes, beyond): (Vec<usize>, _) = match self.direction {
-            Direction::Ascending => ((start..page.count()).collect(), Ordering::Greater),
-            Direction::Descending => ((0..page.count().min(start + 1)).rev().collect(), Ordering::Less),
+
+        let start = page.floor_index(self.from);
+        let indexes: Vec<usize> = match self.direction {
+            Direction::Ascending => (start..page.count()).collect(),
+            Direction::Descending => (0..page.count().min(start + 1)).rev().collect(),
         };
+
         for index in indexes {
-            if page.kind == PageKind::Branch {
-                if !self.visit(&self.reader.page(page.child(index), page.id)?, level + 1)? {
-                    return Ok(false);
+            let is_collected = match page.kind {
+                PageKind::Branch => {
+                    let child = self.reader.page(page.child(index), page.id)?;
+                    self.visit(&child, level + 1)?
                 }
-                continue;
+                PageKind::Leaf => self.collect_record(page, index)?,
+            };
+            if !is_collected {
+                return Ok(false);
             }
-            let (key, value) = page.record(index);
-            match self.records.last() {
-                None if key[..].cmp(self.from) != beyond => continue,
-                Some(last) if key.cmp(&last.key) != beyond => {
-                    return Err(BoltReadError::page(page.id, format!("has key {index} out of order with other pages")));
-                }
-                Some(_) if self.bytes_left == 0 => return Ok(false),
-                Some(_) | None => {}
-            }
-            self.bytes_left = self.bytes_left.saturating_sub(key.len() + value.len());
-            self.records.push(BoltRecord { key, value });
         }
         Ok(true)
+    }
+
+    /// Adds a record of a leaf to the chunk, if it lies beyond the key `from`. Returns false if the chunk is full.
+    fn collect_record(&mut self, leaf: &BoltPage, index: usize) -> Result<bool, BoltReadError> {
+        let (key, value) = leaf.record(index);
+        if let Some(previous) = self.records.last() {
+            if !self.is_beyond(&key, &previous.key) {
+                return Err(BoltReadError::page(leaf.id, format!("has key {index} out of order with other pages")));
+            }
+            if self.bytes_left == 0 {
+                return Ok(false);
+            }
+        } else if !self.is_beyond(&key, self.from) {
+            return Ok(true);
+        }
+
+        self.bytes_left = self.bytes_left.saturating_sub(key.len() + value.len());
+        self.records.push(BoltRecord { key, value });
+        Ok(true)
+    }
+
+    /// Returns true if `key` comes after `other` in the direction of the walk.
+    fn is_beyond(&self, key: &[u8], other: &[u8]) -> bool {
+        match self.direction {
+            Direction::Ascending => key > other,
+            Direction::Descending => key < other,
+        }
     }
 }

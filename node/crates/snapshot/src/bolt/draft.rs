@@ -26,23 +26,27 @@ pub(super) enum EntryContent {
 }
 
 impl PageBuilder {
+    /// Appends an entry to the page.
     pub(super) fn add(&mut self, key: &[u8], value: &[u8], content: EntryContent) {
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
-        let (key_bytes, value_bytes) = (length_u32(key.len()), length_u32(value.len()));
-        self.entries.push(PageEntry { key_bytes, value_bytes, content });
+        self.entries.push(PageEntry {
+            key_bytes: length_u32(key.len()),
+            value_bytes: length_u32(value.len()),
+            content,
+        });
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The first key. Panics on an empty page.
+    /// Returns the first key. Panics on an empty page.
     pub(super) fn first_key(&self) -> &[u8] {
         &self.data[..self.entries[0].key_bytes as usize]
     }
 
-    /// The number of pages that the content needs.
+    /// Returns the number of pages that the content needs.
     pub(super) fn pages(&self) -> u64 {
         pages_of(PAGE_HEADER_BYTES + self.entries.len() * ENTRY_BYTES + self.data.len())
     }
@@ -53,27 +57,36 @@ impl PageBuilder {
         let count = u16::try_from(self.entries.len()).expect("a plan ends pages long before they have 65,536 entries");
         let overflow = u32::try_from(self.pages() - 1).expect("a record is shorter than 4 GiB");
         out.clear();
+
+        // The page header.
         out.extend_from_slice(&id.to_le_bytes());
         out.extend_from_slice(&(kind as u16).to_le_bytes());
         out.extend_from_slice(&count.to_le_bytes());
         out.extend_from_slice(&overflow.to_le_bytes());
+
         // An entry holds the offset from itself to its key. Between them lie the rest of the table and the data of
         // earlier entries.
         let mut distance = length_u32(self.entries.len() * ENTRY_BYTES);
         for PageEntry { key_bytes, value_bytes, content } in self.entries.drain(..) {
-            let mut put = |number: u32| out.extend_from_slice(&number.to_le_bytes());
             match content {
-                EntryContent::Value => [0, distance, key_bytes, value_bytes].into_iter().for_each(put),
-                EntryContent::Bucket => [IS_BUCKET, distance, key_bytes, value_bytes].into_iter().for_each(put),
+                EntryContent::Value => put_fields(out, [0, distance, key_bytes, value_bytes]),
+                EntryContent::Bucket => put_fields(out, [IS_BUCKET, distance, key_bytes, value_bytes]),
                 EntryContent::Child(page) => {
-                    put(distance);
-                    put(key_bytes);
+                    put_fields(out, [distance, key_bytes]);
                     out.extend_from_slice(&page.to_le_bytes());
                 }
             }
             distance = distance + key_bytes + value_bytes - length_u32(ENTRY_BYTES);
         }
+
         out.append(&mut self.data);
+    }
+}
+
+/// Appends the 32-bit fields of an entry, in little-endian order.
+fn put_fields<const N: usize>(out: &mut Vec<u8>, fields: [u32; N]) {
+    for field in fields {
+        out.extend_from_slice(&field.to_le_bytes());
     }
 }
 

@@ -28,10 +28,10 @@ impl BoltReadError {
 impl fmt::Display for BoltReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Io { offset, source } => write!(f, "reading at byte {offset}: {source}"),
+            Self::Io { offset, source } => write!(f, "the file can't be read at byte {offset}: {source}"),
             Self::InUse => write!(f, "another process writes to the file: stop that etcd first"),
             Self::File { reason } => write!(f, "the file {reason}"),
-            Self::Page { page, reason } => write!(f, "page {page} {reason}"),
+            Self::Page { page, reason } => write!(f, "the file is corrupt: page {page} {reason}"),
         }
     }
 }

@@ -31,7 +31,7 @@ impl PageHeader {
         Self { id: u64_at(bytes, 0), kind: u16_at(bytes, 8), count: u16_at(bytes, 10), overflow: u32_at(bytes, 12) }
     }
 
-    /// The number of pages, this one included.
+    /// Returns the number of pages that the page takes, with its overflow pages.
     pub(super) fn pages(&self) -> u64 {
         1 + u64::from(self.overflow)
     }
@@ -42,42 +42,52 @@ impl PageHeader {
 }
 
 impl BoltPage {
-    /// Validates the bytes of a page and its overflow pages.
+    /// Validates the bytes of a page and its overflow pages. An error names the first field that is wrong.
     pub(super) fn new(id: u64, bytes: Bytes) -> Result<Self, BoltReadError> {
-        let invalid = |reason: String| Err(BoltReadError::page(id, reason));
         if bytes.len() < PAGE_HEADER_BYTES {
-            return invalid(format!("has {} bytes, fewer than its header", bytes.len()));
+            return Err(BoltReadError::page(id, format!("has {} bytes, fewer than its header", bytes.len())));
         }
+
         let header = PageHeader::decode(&bytes);
         let Some(kind) = PageKind::from_number(header.kind) else {
-            return invalid(format!("is of kind {}, where a leaf or branch must be", header.kind));
+            return Err(BoltReadError::page(id, format!("has type {}, which is not a leaf or a branch", header.kind)));
         };
-        let count = usize::from(header.count);
-        let page = Self { id, kind, count, bytes };
-        let mut end = PAGE_HEADER_BYTES + count * ENTRY_BYTES;
-        if end > page.bytes.len() {
-            return invalid(format!("says it has {count} entries, which do not fit"));
-        }
-        if kind == PageKind::Branch && count == 0 {
-            return invalid("is a branch without children".to_owned());
-        }
-        for index in 0..count {
-            let (key, value) = page.ranges(index);
-            if key.start < end || value.end > page.bytes.len() {
-                return invalid(format!("says its entry {index} takes bytes {} to {}", key.start, value.end));
-            }
-            if key.is_empty() {
-                return invalid(format!("has no key in entry {index}"));
-            }
-            end = value.end;
-            if index > 0 && page.key(index - 1) >= page.key(index) {
-                return invalid(format!("has keys {} and {} in the wrong order", index - 1, index));
-            }
-        }
+
+        let page = Self { id, kind, count: usize::from(header.count), bytes };
+        page.check_entries()?;
         Ok(page)
     }
 
-    /// The ids of this page and its overflow pages. An inline bucket has no page of its own.
+    /// Checks that all entries lie inside the page without overlap, and that their keys ascend.
+    fn check_entries(&self) -> Result<(), BoltReadError> {
+        let table_end = PAGE_HEADER_BYTES + self.count * ENTRY_BYTES;
+        if table_end > self.bytes.len() {
+            return Err(BoltReadError::page(self.id, format!("says it has {} entries, which do not fit", self.count)));
+        }
+        if self.kind == PageKind::Branch && self.count == 0 {
+            return Err(BoltReadError::page(self.id, "is a branch without children"));
+        }
+
+        let mut previous_end = table_end;
+        for index in 0..self.count {
+            let (key, value) = self.ranges(index);
+            if key.start < previous_end || value.end > self.bytes.len() {
+                let reason = format!("says its entry {index} takes bytes {} to {}", key.start, value.end);
+                return Err(BoltReadError::page(self.id, reason));
+            }
+            if key.is_empty() {
+                return Err(BoltReadError::page(self.id, format!("has no key in entry {index}")));
+            }
+            if index > 0 && self.key(index - 1) >= self.key(index) {
+                let reason = format!("has keys {} and {} in the wrong order", index - 1, index);
+                return Err(BoltReadError::page(self.id, reason));
+            }
+            previous_end = value.end;
+        }
+        Ok(())
+    }
+
+    /// Returns the ids of this page and its overflow pages. An inline bucket has no page of its own.
     pub(super) fn pages(&self) -> Range<u64> {
         self.id..self.id + PageHeader::decode(&self.bytes).pages()
     }
@@ -86,25 +96,27 @@ impl BoltPage {
         self.count
     }
 
-    /// The byte ranges of an entry's key and value. A branch has no values.
+    /// Returns the byte ranges of an entry's key and value. In a branch, the range of the value is empty.
     fn ranges(&self, index: usize) -> (Range<usize>, Range<usize>) {
         let entry = PAGE_HEADER_BYTES + index * ENTRY_BYTES;
-        let number = |field: usize| u32_at(&self.bytes, entry + field * 4) as usize;
-        // The sum of three 32-bit numbers and an offset in a page always fits into 64 bits.
-        let (distance, key_bytes, value_bytes) = match self.kind {
-            PageKind::Leaf => (number(1), number(2), number(3)),
-            PageKind::Branch => (number(0), number(1), 0),
+        let field = |number: usize| u32_at(&self.bytes, entry + number * 4) as usize;
+        let (key_offset, key_bytes, value_bytes) = match self.kind {
+            // The first field of a leaf's entry has its flags.
+            PageKind::Leaf => (field(1), field(2), field(3)),
+            PageKind::Branch => (field(0), field(1), 0),
         };
-        let start = entry + distance;
-        let middle = start + key_bytes;
-        (start..middle, middle..middle + value_bytes)
+
+        // The sum of three 32-bit numbers and an offset in a page always fits into 64 bits.
+        let key_start = entry + key_offset;
+        let value_start = key_start + key_bytes;
+        (key_start..value_start, value_start..value_start + value_bytes)
     }
 
     pub(super) fn key(&self, index: usize) -> &[u8] {
         &self.bytes[self.ranges(index).0]
     }
 
-    /// The key and the value of a leaf's entry. Both keep the page in memory.
+    /// Returns the key and the value of a leaf's entry. Both keep the page in memory.
     pub(super) fn record(&self, index: usize) -> (Bytes, Bytes) {
         let (key, value) = self.ranges(index);
         (self.bytes.slice(key), self.bytes.slice(value))
@@ -115,14 +127,15 @@ impl BoltPage {
         u32_at(&self.bytes, PAGE_HEADER_BYTES + index * ENTRY_BYTES) & IS_BUCKET != 0
     }
 
-    /// The number of the child page of a branch's entry.
+    /// Returns the id of the child page that a branch's entry points to.
     pub(super) fn child(&self, index: usize) -> u64 {
         u64_at(&self.bytes, PAGE_HEADER_BYTES + index * ENTRY_BYTES + 8)
     }
 
-    /// The index of a key. If the key is missing, the index of the first greater one.
+    /// Finds a key by binary search. Returns its index, or `Err` with the index of the first greater key.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
             match self.key(middle).cmp(key) {
@@ -132,5 +145,16 @@ impl BoltPage {
             }
         }
         Err(low)
+    }
+
+    /// Returns the index of the last key that is not greater than `key`, or 0 if all keys are greater.
+    ///
+    /// In a branch, that is the only child that may hold `key`: a child holds the keys from its own first key up to the
+    /// first key of the next child.
+    pub(super) fn floor_index(&self, key: &[u8]) -> usize {
+        match self.search(key) {
+            Ok(index) => index,
+            Err(next) => next.saturating_sub(1),
+        }
     }
 }

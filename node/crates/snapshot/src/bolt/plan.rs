@@ -20,7 +20,7 @@ pub(crate) struct RecordSize {
 }
 
 impl RecordSize {
-    /// The exact size of a record.
+    /// Returns the exact size of a record.
     pub(crate) fn of(key: &[u8], value: &[u8]) -> Self {
         Self { key: key.len(), value: value.len() }
     }
@@ -72,20 +72,22 @@ impl FileLayout {
         }
     }
 
-    /// The size of the file, without the trailing hash.
+    /// Returns the size of the file, without the trailing hash.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.pages() * PAGE_BYTES as u64
     }
 
+    /// Returns the number of pages in the file.
     pub(super) fn pages(&self) -> u64 {
         self.list_page() + pages_of(self.list_bytes())
     }
 
-    /// The first page of the list of buckets.
+    /// Returns the first page of the list of buckets, which follows the headers and all buckets.
     pub(super) fn list_page(&self) -> u64 {
         HEADER_PAGES + self.buckets.iter().map(PlannedBucket::pages).sum::<u64>()
     }
 
+    /// Returns the size of the leaf that lists the buckets.
     fn list_bytes(&self) -> usize {
         let entries = self.buckets.iter().map(|bucket| ENTRY_BYTES + bucket.name.len() + BUCKET_BYTES);
         PAGE_HEADER_BYTES + entries.sum::<usize>()
@@ -93,11 +95,12 @@ impl FileLayout {
 }
 
 impl PlannedBucket {
-    /// The most children that a branch may have.
+    /// Returns the most children that a branch may have: as many of the longest keys as fit into one page.
     pub(super) fn children_max(&self) -> usize {
         ((PAGE_BYTES - PAGE_HEADER_BYTES) / (ENTRY_BYTES + self.key_bytes_max)).max(CHILDREN_MIN)
     }
 
+    /// Returns the most pages that the bucket's leaves and branches may take.
     fn pages(&self) -> u64 {
         let branch_bytes = PAGE_HEADER_BYTES + self.children_max() * (ENTRY_BYTES + self.key_bytes_max);
         let branches = branch_count(self.leaves + 1, self.children_max() as u64);
@@ -105,7 +108,7 @@ impl PlannedBucket {
     }
 }
 
-/// The number of branches over `leaves` leaves, on all levels. A full branch leaves two children for the next one,
+/// Counts the branches over `leaves` leaves, on all levels. A full branch leaves two children for the next one,
 /// because bbolt panics when records are deleted below a branch with a single child.
 fn branch_count(leaves: u64, children_max: u64) -> u64 {
     let mut count = 0;
@@ -133,11 +136,16 @@ impl Default for LeafFill {
 impl LeafFill {
     /// Adds a record. If it starts a new leaf, returns the leaf that ended before it.
     pub(super) fn add(&mut self, size: RecordSize) -> Option<Self> {
-        let free = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
-        let ends = size.bytes() > free && free * FREE_DIVISOR <= self.bytes;
-        let full = ends.then(|| std::mem::take(self));
+        let free_bytes = self.bytes.next_multiple_of(PAGE_BYTES) - self.bytes;
+        let fits = size.bytes() <= free_bytes;
+        let is_nearly_full = free_bytes * FREE_DIVISOR <= self.bytes;
+
+        let mut ended_leaf = None;
+        if !fits && is_nearly_full {
+            ended_leaf = Some(std::mem::take(self));
+        }
         self.bytes += size.bytes();
-        full
+        ended_leaf
     }
 
     fn pages(self) -> u64 {
@@ -145,7 +153,7 @@ impl LeafFill {
     }
 }
 
-/// The number of pages that hold `bytes` bytes.
+/// Returns the number of pages that hold `bytes` bytes.
 pub(super) fn pages_of(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_BYTES) as u64
 }

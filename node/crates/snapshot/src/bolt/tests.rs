@@ -227,10 +227,10 @@ fn content_that_differs_from_the_plan_is_refused() {
     writer.record(size, b"b", b"").unwrap();
     assert!(
         refusal(writer.record(size, b"b", b""))
-            .ends_with("bucket a: record b of 1 and 0 bytes does not come after the one before it")
+            .ends_with("bucket a: record b (key of 1 bytes, value of 0 bytes) is not in ascending key order")
     );
     assert!(refusal(writer.record(size, b"cc", b"")).ends_with("was planned with 1 and 1 bytes"));
-    assert!(refusal(writer.record(size, b"", b"")).ends_with("is of a size that bbolt does not take"));
+    assert!(refusal(writer.record(size, b"", b"")).ends_with("has a size that bbolt does not allow"));
     assert!(refusal(writer.finish().map(drop)).contains("1 of 2 buckets"));
     let mut writer = planned();
     writer.bucket("a").unwrap();

@@ -43,12 +43,14 @@ impl<W: Write> BoltWriter<W> {
     /// Begins a bucket. It must be the next one of the plan.
     pub(crate) fn bucket(&mut self, name: &str) -> Result<(), BoltWriteError> {
         self.close_bucket()?;
-        let planned = self.layout.buckets.get(self.roots.len()).filter(|planned| planned.name == name);
-        let Some(planned) = planned else {
-            return Err(BoltWriteError::Content(format!("bucket {name} is not the next one planned")));
-        };
-        self.tree = Some(TreeBuilder::new(planned.children_max()));
-        Ok(())
+
+        match self.layout.buckets.get(self.roots.len()) {
+            Some(planned) if planned.name == name => {
+                self.tree = Some(TreeBuilder::new(planned.children_max()));
+                Ok(())
+            }
+            Some(_) | None => Err(BoltWriteError::Content(format!("bucket {name} is not the next one planned"))),
+        }
     }
 
     /// Writes a record into the last bucket. `size` must be the same as in the plan.
@@ -59,13 +61,17 @@ impl<W: Write> BoltWriter<W> {
     /// # Panics
     /// Panics before the first bucket.
     pub(crate) fn record(&mut self, size: RecordSize, key: &[u8], value: &[u8]) -> Result<(), BoltWriteError> {
+        // The planned size decides where a leaf ends, whether the record is written or skipped.
         self.skip(size)?;
+
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
         if let Some(reason) = tree.check_record(size, key, value) {
-            let (bucket, start) = (&self.layout.buckets[self.roots.len()].name, &key[..key.len().min(KEY_BYTES_SHOWN)]);
-            let record = format!("record {} of {} and {} bytes", start.escape_ascii(), key.len(), value.len());
+            let bucket = &self.layout.buckets[self.roots.len()].name;
+            let key_start = key[..key.len().min(KEY_BYTES_SHOWN)].escape_ascii();
+            let record = format!("record {key_start} (key of {} bytes, value of {} bytes)", key.len(), value.len());
             return Err(BoltWriteError::Content(format!("bucket {bucket}: {record} {reason}")));
         }
+
         tree.last_key.clear();
         tree.last_key.extend_from_slice(key);
         tree.leaf.add(key, value, EntryContent::Value);
@@ -78,7 +84,8 @@ impl<W: Write> BoltWriter<W> {
     /// Panics before the first bucket.
     pub(crate) fn skip(&mut self, size: RecordSize) -> Result<(), BoltWriteError> {
         let tree = self.tree.as_mut().expect("a record belongs to a bucket");
-        if tree.size.add(size).is_some() {
+        let ended_leaf = tree.size.add(size);
+        if ended_leaf.is_some() {
             tree.write_leaf(&mut self.pages)?;
         }
         Ok(())
@@ -87,19 +94,25 @@ impl<W: Write> BoltWriter<W> {
     /// Writes the rest of the file, with the list of buckets last. Returns the inner writer.
     pub(crate) fn finish(mut self) -> Result<W, BoltWriteError> {
         self.close_bucket()?;
-        let (written, planned) = (self.roots.len(), self.layout.buckets.len());
+
+        let written = self.roots.len();
+        let planned = self.layout.buckets.len();
         let list_page = self.layout.list_page();
         if written < planned || self.pages.next > list_page {
             let next = self.pages.next;
             let reason = format!("{written} of {planned} buckets take {next} pages, where {list_page} were planned");
             return Err(BoltWriteError::Content(reason));
         }
+
+        // The headers have named the page of the list already, so free pages fill the gap before it.
         while self.pages.next < list_page {
             self.pages.write_free()?;
         }
+
         let names = self.layout.buckets.iter().map(|bucket| bucket.name.as_bytes());
         let mut buckets: Vec<(&[u8], u64)> = names.zip(self.roots).collect();
         buckets.sort_unstable();
+
         let mut list = PageBuilder::default();
         for (name, root) in buckets {
             let mut value = [0; BUCKET_BYTES];
@@ -110,6 +123,7 @@ impl<W: Write> BoltWriter<W> {
         Ok(self.pages.out)
     }
 
+    /// Writes the rest of the open bucket, if there is one, and records its root page.
     fn close_bucket(&mut self) -> Result<(), BoltWriteError> {
         if let Some(tree) = self.tree.take() {
             self.roots.push(tree.close(&mut self.pages)?);
@@ -135,26 +149,36 @@ struct ChildPage {
 
 impl TreeBuilder {
     fn new(children_max: usize) -> Self {
-        let (size, leaf) = (LeafFill::default(), PageBuilder::default());
-        Self { children_max, size, leaf, last_key: Vec::new(), levels: vec![Vec::new()] }
+        Self {
+            children_max,
+            size: LeafFill::default(),
+            leaf: PageBuilder::default(),
+            last_key: Vec::new(),
+            levels: vec![Vec::new()],
+        }
     }
 
-    /// The reason why a record can't be written next, if any.
+    /// Returns the reason why a record can't be written next. `None` if it can.
     fn check_record(&self, size: RecordSize, key: &[u8], value: &[u8]) -> Option<String> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
-            return Some("is of a size that bbolt does not take".to_owned());
+            return Some("has a size that bbolt does not allow".to_owned());
         }
         if key.len() > size.key || value.len() > size.value {
             return Some(format!("was planned with {} and {} bytes", size.key, size.value));
         }
-        (key <= self.last_key.as_slice()).then(|| "does not come after the one before it".to_owned())
+        if key <= self.last_key.as_slice() {
+            return Some("is not in ascending key order".to_owned());
+        }
+        None
     }
 
+    /// Writes the open leaf, and adds it to the lowest level of the tree.
     fn write_leaf(&mut self, pages: &mut PageWriter<impl Write>) -> io::Result<()> {
         // The leaf is empty if all its records were skipped. bbolt has no use for an empty leaf.
         if self.leaf.is_empty() {
             return Ok(());
         }
+
         let first_key = self.leaf.first_key().to_vec();
         let page = pages.write(&mut self.leaf, PageKind::Leaf)?;
         self.add(0, ChildPage { first_key, page }, pages)
@@ -167,10 +191,11 @@ impl TreeBuilder {
             self.levels.push(Vec::new());
         }
         self.levels[level].push(child);
-        match self.levels[level].len() > self.children_max {
-            true => self.write_branch(level, self.children_max - 1, pages),
-            false => Ok(()),
+
+        if self.levels[level].len() > self.children_max {
+            self.write_branch(level, self.children_max - 1, pages)?;
         }
+        Ok(())
     }
 
     /// Writes a branch over the first `count` pages of a level. The branch becomes a page of the next level.
@@ -179,6 +204,7 @@ impl TreeBuilder {
         for child in self.levels[level].drain(..count) {
             branch.add(&child.first_key, &[], EntryContent::Child(child.page));
         }
+
         let first_key = branch.first_key().to_vec();
         let page = pages.write(&mut branch, PageKind::Branch)?;
         self.add(level + 1, ChildPage { first_key, page }, pages)
@@ -188,8 +214,11 @@ impl TreeBuilder {
     fn close(mut self, pages: &mut PageWriter<impl Write>) -> io::Result<u64> {
         self.write_leaf(pages)?;
         if self.levels[0].is_empty() {
+            // The root of a bucket without records is an empty leaf.
             return pages.write(&mut self.leaf, PageKind::Leaf);
         }
+
+        // The root is the only page of the highest level.
         let mut level = 0;
         loop {
             match self.levels[level].as_slice() {
@@ -217,6 +246,7 @@ impl<W: Write> PageWriter<W> {
         Ok(id)
     }
 
+    /// Writes a header page, which is page 0 or 1.
     fn write_header(&mut self, header: &BoltHeader) -> io::Result<()> {
         self.buffer.clear();
         self.buffer.extend_from_slice(&self.next.to_le_bytes());
@@ -226,12 +256,14 @@ impl<W: Write> PageWriter<W> {
         self.write_buffer()
     }
 
+    /// Writes a free page, which has only zeros.
     fn write_free(&mut self) -> io::Result<()> {
         self.buffer.clear();
         self.buffer.resize(PAGE_BYTES, 0);
         self.write_buffer()
     }
 
+    /// Pads the buffer to whole pages, writes it, and counts those pages.
     fn write_buffer(&mut self) -> io::Result<()> {
         self.buffer.resize(self.buffer.len().next_multiple_of(PAGE_BYTES), 0);
         self.out.write_all(&self.buffer)?;

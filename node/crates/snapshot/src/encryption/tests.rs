@@ -3,7 +3,7 @@ use super::*;
 /// A throw-away key pair from age-keygen.
 const PUBLIC_KEY: &str = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
 const SECRET_KEY: &str = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW";
-/// A recipient whose secret key the tests lack.
+/// A recipient whose secret key the tests do not have.
 const OTHER_PUBLIC_KEY: &str = "age1pyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyyscxl7ka";
 /// age encrypts in chunks of this size, each followed by a tag.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -54,11 +54,11 @@ fn a_download_is_decrypted_into_a_compressed_copy() {
 fn bad_key_files_are_refused() {
     for (text, part) in [
         ("# nothing\n", "no secret key"),
-        (PUBLIC_KEY, "line 1 is no secret key"),
-        (format!("\n{}", &SECRET_KEY[..70]).as_str(), "line 2 is no secret key"),
+        (PUBLIC_KEY, "line 1 is not an age secret key"),
+        (format!("\n{}", &SECRET_KEY[..70]).as_str(), "line 2 is not an age secret key"),
         ("age-encryption.org/v1\n", "encrypted itself"),
     ] {
-        let error = DecryptionKeys::parse(text).err().unwrap();
+        let error = DecryptionKeys::parse(text).err().unwrap().to_string();
         assert!(error.contains(part) && !error.contains("AGE-SECRET"), "{error}");
     }
 }

@@ -39,16 +39,16 @@ pub struct RevisionReport {
     pub name: String,
     pub number: u64,
     is_candidate: bool,
-    /// Whether a command without `--revision` means this revision.
+    /// True if a command without `--revision` means this revision.
     is_newest: bool,
     /// The revision that a rollback would bring back.
     previous: Option<u64>,
     saved_mode: PluginMode,
     /// Why the restore switched it off.
     pub off_reason: Option<&'static str>,
-    /// Whether it stays on, but posts nothing to its receivers.
+    /// True if the revision stays on, but posts nothing to its receivers.
     pub(super) are_notices_paused: bool,
-    /// Whether it was the enforced backup target.
+    /// True if the revision was the enforced backup target.
     pub was_target: bool,
     sha256: Bytes,
     component_bytes: u64,
@@ -56,15 +56,18 @@ pub struct RevisionReport {
 }
 
 impl RevisionReport {
+    /// Describes a plugin's current or candidate revision as it was saved.
     fn of(plugin: &Plugin, revision: &PluginRevision) -> Self {
         let is_candidate = plugin.candidate.as_ref().is_some_and(|candidate| candidate.number == revision.number);
+        let previous = if is_candidate { None } else { plugin.previous.as_ref().map(|previous| previous.number) };
         let outside = revision.outside.as_ref();
+
         Self {
             name: plugin.name.clone(),
             number: revision.number,
             is_candidate,
             is_newest: is_candidate || plugin.candidate.is_none(),
-            previous: plugin.previous.as_ref().filter(|_| !is_candidate).map(|previous| previous.number),
+            previous,
             saved_mode: revision.mode(),
             off_reason: None,
             are_notices_paused: false,
@@ -75,58 +78,72 @@ impl RevisionReport {
         }
     }
 
-    /// Decides whether an active revision must be switched off. Reads its component from the new store.
+    /// Decides whether an active revision is switched off or has its notices paused, and records that in `self`. Reads
+    /// its component from the new store.
     ///
     /// A compaction plugin stays on. It deletes only history of the restored copy, and the built-in schedule that would
     /// replace it may keep less. Notices pause, since this may be a rehearsal. Only a target has other outside effects.
-    pub(super) fn decide(&mut self, store: &Store, state: PolicyState) -> Result<bool, StorageError> {
+    pub(super) fn decide_mode(&mut self, store: &Store, state: PolicyState) -> Result<(), StorageError> {
         if self.saved_mode == PluginMode::Off {
-            return Ok(false);
+            return Ok(());
         }
+
         let component = component(store, &self.sha256, self.component_bytes)?.unwrap_or_default();
-        let scope = PluginScope::of(&component);
-        self.off_reason = match &scope {
-            Ok(scope) if scope.declares(PolicyKind::BackupTarget) => Some("it writes and deletes backups"),
-            Ok(scope) if scope.declares(PolicyKind::BackupSchedule) => Some("it may delete backups"),
-            Ok(_) if state != PolicyState::Current => Some("it may be out of date"),
-            Ok(_) => None,
-            Err(_) => Some("this build can't read its component"),
+        let Ok(scope) = PluginScope::of(&component) else {
+            self.off_reason = Some("this build can't read its component");
+            return Ok(());
         };
-        let is_target = scope.as_ref().is_ok_and(|scope| scope.declares(PolicyKind::BackupTarget));
-        self.was_target = is_target && self.saved_mode == PluginMode::Enforce;
-        let has_notices =
-            scope.is_ok_and(|scope| scope.declares(PolicyKind::Compaction) || scope.declares(PolicyKind::Quota));
-        self.are_notices_paused = self.off_reason.is_none() && has_notices && self.has_http_grants;
-        Ok(self.off_reason.is_some())
+
+        if scope.declares(PolicyKind::BackupTarget) {
+            self.off_reason = Some("it writes and deletes backups");
+            self.was_target = self.saved_mode == PluginMode::Enforce;
+        } else if scope.declares(PolicyKind::BackupSchedule) {
+            self.off_reason = Some("it may delete backups");
+        } else if state != PolicyState::Current {
+            self.off_reason = Some("it may be out of date");
+        } else {
+            let has_notices = scope.declares(PolicyKind::Compaction) || scope.declares(PolicyKind::Quota);
+            self.are_notices_paused = has_notices && self.has_http_grants;
+        }
+        Ok(())
     }
 
+    /// Returns the mode that the revision has after the restore.
     fn mode(&self) -> PluginMode {
         if self.off_reason.is_some() { PluginMode::Off } else { self.saved_mode }
     }
 
-    /// The command that turns the revision on, in the mode that it had. `None` unless it is off.
+    /// Returns the command that turns the revision on, in the mode that it had. `None` unless it is off.
     pub fn command(&self) -> Option<String> {
-        let revision = (!self.is_newest).then_some(self.number);
-        let action = match self.saved_mode == PluginMode::Shadow {
-            true => PluginAction::Shadow(revision),
-            false => PluginAction::Activate(revision),
+        if self.mode() != PluginMode::Off {
+            return None;
+        }
+
+        let revision = if self.is_newest { None } else { Some(self.number) };
+        let action = match self.saved_mode {
+            PluginMode::Shadow => PluginAction::Shadow(revision),
+            PluginMode::Enforce | PluginMode::Off => PluginAction::Activate(revision),
         };
-        (self.mode() == PluginMode::Off).then(|| Command::Plugin { action, name: &self.name }.to_string())
+        Some(Command::Plugin { action, name: &self.name }.to_string())
     }
 
     fn label(&self) -> String {
         format!("{}, {}revision {}", self.name, if self.is_candidate { "candidate " } else { "" }, self.number)
     }
 
+    /// Returns a line for the operator: the revision's mode after the restore, and how to get the old mode back.
     fn line(&self) -> String {
         let mode = match (self.off_reason, self.saved_mode) {
             (Some(reason), _) => format!("switched off, because {reason}"),
-            (None, PluginMode::Off) => "off, as it was".to_owned(),
+            (None, PluginMode::Off) => "off, as it was before".to_owned(),
             (None, PluginMode::Shadow) => "in shadow mode".to_owned(),
             (None, PluginMode::Enforce) => "in force".to_owned(),
         };
-        let command = self.command().map(|command| format!(" To turn it on: {command}")).unwrap_or_default();
-        let mut line = format!("Restored plugin {}: {mode}.{command}", self.label());
+
+        let mut line = format!("Restored plugin {}: {mode}.", self.label());
+        if let Some(command) = self.command() {
+            line += &format!(" To turn it on: {command}");
+        }
         if self.are_notices_paused && self.saved_mode == PluginMode::Enforce {
             let resume = Command::Plugin { action: PluginAction::Activate(Some(self.number)), name: &self.name };
             line += &format!(" Its notices are paused. To post them again: {resume}");
@@ -154,16 +171,21 @@ fn mode_name(mode: PluginMode) -> String {
 }
 
 impl PolicyReport {
+    /// Describes a policy as it was saved.
     pub(super) fn of(policy: &SavedPolicy, state: PolicyState) -> Self {
         let mut revisions = Vec::new();
         for plugin in policy.plugins() {
-            let slots = [&plugin.current, &plugin.candidate].into_iter().flatten();
-            revisions.extend(slots.map(|revision| RevisionReport::of(plugin, revision)));
+            if let Some(current) = &plugin.current {
+                revisions.push(RevisionReport::of(plugin, current));
+            }
+            if let Some(candidate) = &plugin.candidate {
+                revisions.push(RevisionReport::of(plugin, candidate));
+            }
         }
         Self { state, revisions, quota_bytes: policy.quota_bytes() }
     }
 
-    /// The report of a file whose policy is absent or skipped.
+    /// Returns the report of a file whose policy is absent or skipped.
     pub fn none(state: PolicyState) -> Self {
         Self { state, revisions: Vec::new(), quota_bytes: None }
     }
@@ -172,42 +194,68 @@ impl PolicyReport {
         self.revisions.is_empty() && self.quota_bytes.is_none()
     }
 
-    /// The command that sets a stale quota again.
+    /// Returns the command that sets a stale quota again. `None` if there was no quota, or if it is restored.
     fn quota_command(&self) -> Option<String> {
-        let bytes = self.quota_bytes.filter(|_| self.state != PolicyState::Current)?;
-        Some(Command::QuotaSet { bytes }.to_string())
+        if self.state == PolicyState::Current {
+            return None;
+        }
+        Some(Command::QuotaSet { bytes: self.quota_bytes? }.to_string())
     }
 
-    /// Lines that say what a restore brought back.
+    /// Returns the lines that say which plugins and which quota a restore brought back.
     pub fn lines(&self) -> Vec<String> {
-        let heading = match self.state {
+        let mut lines = Vec::new();
+        if let Some(heading) = self.heading() {
+            lines.push(heading);
+        }
+        lines.extend(self.revisions.iter().map(RevisionReport::line));
+
+        if let Some(bytes) = self.quota_bytes {
+            let quota = size::exact(bytes);
+            lines.push(match self.quota_command() {
+                Some(command) => format!("The quota was {quota}. To set it again: {command}"),
+                None => format!("Restored the quota of {quota}."),
+            });
+        }
+        lines
+    }
+
+    /// Returns the line that says why no plugin and no quota is in effect. `None` if a current policy was restored.
+    fn heading(&self) -> Option<String> {
+        match self.state {
             PolicyState::Absent => Some(
                 "No plugins and no quota are restored: etcd or an older Kuorum wrote the snapshot or full backup, and \
-                 it has none. Load and set them again if you use them."
+             saved neither. If you use plugins or a quota, set them up again."
                     .to_owned(),
             ),
             PolicyState::Skipped => Some("No plugins and no quota are restored, as asked.".to_owned()),
-            _ if self.is_empty() => Some("The cluster had no plugins, and no quota of `kuorum quota set`.".to_owned()),
+            _ if self.is_empty() => {
+                Some("The cluster had no plugins, and no quota set with `kuorum quota set`.".to_owned())
+            }
             PolicyState::Stale { saved_at } => Some(format!(
-                "The plugins and the quota date from revision {saved_at}, and etcd has run on the data since. None is \
-                 in force."
+                "The plugins and the quota date from revision {saved_at}, and etcd has run on the data since. They may \
+             be out of date, so they are switched off."
             )),
             PolicyState::Current => None,
-        };
-        let quota = self.quota_bytes.map(|bytes| match self.quota_command() {
-            Some(command) => format!("The quota was {}. To set it again: {command}", size::exact(bytes)),
-            None => format!("Restored the quota of {}.", size::exact(bytes)),
-        });
-        heading.into_iter().chain(self.revisions.iter().map(RevisionReport::line)).chain(quota).collect()
+        }
     }
 
-    /// One line that says what a file holds. `None` if it has no plugin and no quota.
+    /// Returns one line that lists the plugins and the quota of a file. `None` if it has neither.
     pub fn summary(&self) -> Option<String> {
-        let plugin = |revision: &RevisionReport| format!("{} ({})", revision.label(), mode_name(revision.saved_mode));
-        let quota = self.quota_bytes.map(|bytes| format!("a quota of {}", size::exact(bytes)));
-        let parts: Vec<String> = self.revisions.iter().map(plugin).chain(quota).collect();
+        if self.is_empty() {
+            return None;
+        }
+
+        let mut parts = Vec::new();
+        for revision in &self.revisions {
+            parts.push(format!("{} ({})", revision.label(), mode_name(revision.saved_mode)));
+        }
+        if let Some(bytes) = self.quota_bytes {
+            parts.push(format!("a quota of {}", size::exact(bytes)));
+        }
+
         let stale = if self.state == PolicyState::Current { "" } else { ", from before etcd ran on the data" };
-        (!self.is_empty()).then(|| format!("Policy{stale}: {}.", parts.join("; ")))
+        Some(format!("Policy{stale}: {}.", parts.join("; ")))
     }
 
     pub fn to_json(&self) -> Value {

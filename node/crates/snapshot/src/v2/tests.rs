@@ -170,7 +170,7 @@ fn members_come_from_the_snap_file_and_later_changes() {
 }
 
 #[test]
-fn changes_after_a_write_that_the_database_lacks_are_left_to_the_wal() {
+fn changes_after_a_write_that_is_not_in_the_database_are_left_to_the_wal() {
     let mut etcd = FakeEtcd::new();
     etcd.add(1, "a");
     etcd.add(2, "b");

@@ -255,7 +255,7 @@ impl<'a> ArchiveReader<'a> {
     ) -> Result<Option<ScratchStore>> {
         let ArchiveRequest { from, flags, workspace, warnings, .. } = self.request;
         let name = || from.display().to_string();
-        let keys = DecryptionKeys::read(flags.identity.as_deref()).map_err(anyhow::Error::msg)?;
+        let keys = DecryptionKeys::read(flags.identity.as_deref())?;
         let downloads = self.plugin.as_ref().map(|_| workspace.new_dir()).transpose()?;
         let place = match self.plugin.as_mut().zip(downloads.as_ref()) {
             Some((plugin, downloads)) => BackupPlace::Plugin { target: plugin.target(), downloads: &downloads.0 },

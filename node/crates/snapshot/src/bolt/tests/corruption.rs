@@ -112,10 +112,10 @@ fn the_newer_header_counts_if_it_is_valid() {
 
 #[test]
 fn files_that_are_no_database_of_this_kind_are_refused() {
-    assert_eq!(refusal(b""), "the file is no bbolt database");
-    assert_eq!(refusal(&[b'x'; 10_000]), "the file is no bbolt database");
+    assert_eq!(refusal(b""), "the file is not an etcd snapshot or bbolt database");
+    assert_eq!(refusal(&[b'x'; 10_000]), "the file is not an etcd snapshot or bbolt database");
     let file = written(&[("a", vec![(b"key".to_vec(), vec![1; 9_000])])]);
-    assert_eq!(refusal(&file[..file.len() - 1]), "the file is cut short: it has 24575 bytes of 24576");
+    assert_eq!(refusal(&file[..file.len() - 1]), "the file is truncated: it has 24575 of 24576 bytes");
     let with = |at: usize, byte| {
         let mut file = file.clone();
         [at, at + PAGE_BYTES].into_iter().for_each(|at| file[at + PAGE_HEADER_BYTES] = byte);
@@ -134,35 +134,44 @@ fn pages_that_contradict_themselves_are_refused() {
         file[2 * PAGE_BYTES + at..][..bytes.len()].copy_from_slice(bytes);
         refusal(&file)
     };
-    assert_eq!(with(0, &[9]), "page 2 says it is page 9");
-    assert_eq!(with(8, &[4]), "page 2 is of kind 4, where a leaf or branch must be");
-    assert_eq!(with(10, &900_u16.to_le_bytes()), "page 2 says it has 900 entries, which do not fit");
-    assert_eq!(with(12, &[9]), "page 2 says it has 9 overflow pages, which is too many");
-    assert_eq!(with(12, &[255; 4]), "page 2 says it has 4294967295 overflow pages, which is too many");
-    assert_eq!(with(20, &[0; 4]), "page 2 says its entry 0 takes bytes 16 to 126");
-    assert_eq!(with(28, &[255; 4]), "page 2 says its entry 0 takes bytes 528 to 4294967833");
-    assert_eq!(with(24, &[0]), "page 2 has no key in entry 0");
-    assert_eq!(with(528, b"9"), "page 2 has keys 0 and 1 in the wrong order");
+    assert_eq!(with(0, &[9]), "the file is corrupt: page 2 says it is page 9");
+    assert_eq!(with(8, &[4]), "the file is corrupt: page 2 has type 4, which is not a leaf or a branch");
+    assert_eq!(
+        with(10, &900_u16.to_le_bytes()),
+        "the file is corrupt: page 2 says it has 900 entries, which do not fit"
+    );
+    assert_eq!(with(12, &[9]), "the file is corrupt: page 2 says it has 9 overflow pages, which is too many");
+    assert_eq!(
+        with(12, &[255; 4]),
+        "the file is corrupt: page 2 says it has 4294967295 overflow pages, which is too many"
+    );
+    assert_eq!(with(20, &[0; 4]), "the file is corrupt: page 2 says its entry 0 takes bytes 16 to 126");
+    assert_eq!(with(28, &[255; 4]), "the file is corrupt: page 2 says its entry 0 takes bytes 528 to 4294967833");
+    assert_eq!(with(24, &[0]), "the file is corrupt: page 2 has no key in entry 0");
+    assert_eq!(with(528, b"9"), "the file is corrupt: page 2 has keys 0 and 1 in the wrong order");
 }
 
 #[test]
 fn pages_that_lead_in_circles_are_refused() {
     let list = || (PageKind::Leaf, vec![bucket_at("a", 3)]);
     let file = |pages: Vec<(PageKind, Vec<Entry<'_>>)>| refusal(&assembled(4_096, &[vec![list()], pages].concat()));
-    assert_eq!(file(vec![]), "page 2 leads to page 3, and the file has 3");
+    assert_eq!(file(vec![]), "the file is corrupt: page 2 points to page 3, but the file has 3 pages");
     assert_eq!(
         file(vec![(PageKind::Branch, vec![child("a", 3)])]),
-        "page 3 leads to page 3, which is referenced twice"
+        "the file is corrupt: page 3 points to page 3, which is referenced twice"
     );
     assert_eq!(
         file(vec![(PageKind::Branch, vec![child("a", 4), child("b", 4)]), (PageKind::Leaf, vec![])]),
-        "page 3 leads to page 4, which is referenced twice"
+        "the file is corrupt: page 3 points to page 4, which is referenced twice"
     );
     assert_eq!(
         file(vec![(PageKind::Branch, vec![child("b", 4)]), (PageKind::Leaf, vec![value("a")])]),
-        "page 4 has key 0 out of order with other pages"
+        "the file is corrupt: page 4 has key 0 out of order with other pages"
     );
-    assert_eq!(file(vec![(PageKind::Leaf, vec![bucket_at("b", 3)])]), "page 3 has a bucket b inside too many others");
+    assert_eq!(
+        file(vec![(PageKind::Leaf, vec![bucket_at("b", 3)])]),
+        "the file is corrupt: page 3 has a bucket b inside too many others"
+    );
     let chain = (4..40).map(|page| (PageKind::Branch, vec![child("a", page)])).collect();
-    assert_eq!(file(chain), "page 22 lies below 20 branches, which is too deep");
+    assert_eq!(file(chain), "the file is corrupt: page 22 lies below 20 branches, which is too deep");
 }

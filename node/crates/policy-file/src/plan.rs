@@ -35,7 +35,7 @@ pub struct ClusterState {
     /// Whether the alarm NOSPACE is raised.
     pub is_full: bool,
     pub decision: Option<QuotaDecision>,
-    /// What the member reports about its flags and backups. `None` from a member of an older release.
+    /// The member's report on its flags and backups. `None` from a member of an older release.
     pub facts: Option<PolicyFacts>,
 }
 

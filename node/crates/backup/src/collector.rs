@@ -4,10 +4,10 @@
 //! ahead of the spool. Such entries are read from the WAL, except those that apply refused. So the WAL retains every
 //! entry that is not yet durable in the spool, up to the WAL's size limit.
 
-use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use std::{fmt, io};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::files::disk_reserve;
@@ -15,7 +15,7 @@ use kuorum_base::warn;
 use kuorum_state::admission::Admitter;
 use kuorum_state::apply::tap::{AppliedRun, BackupTap, is_command};
 use kuorum_store::mvcc::CurrentStore;
-use kuorum_wal::{Index, Position, Reader};
+use kuorum_wal::{Index, LogEntry, LogError, Position, Reader};
 use parking_lot::Mutex;
 
 use crate::block::{Block, UNKNOWN_REVISION};
@@ -53,66 +53,96 @@ impl Collector {
         std::thread::Builder::new().name("collect".into()).spawn(move || collector.run(&stop))
     }
 
+    /// Collects entries and updates the backup lag at each poll, until the stop channel closes. Syncs the spool once a
+    /// second. Clears the spool after the disk has been nearly full for a minute.
     fn run(&self, stop: &Receiver<()>) {
-        let (mut low_disk_syncs, mut has_failed, mut age) = (0, false, AgeMeter::default());
+        let mut age_meter = AgeMeter::default();
+        let mut low_disk_syncs = 0;
+        let mut has_failed = false;
+
         for poll in (0..POLLS_PER_SYNC).cycle() {
             if stop.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             self.collect();
-            age.update(&self.spool, &self.tail);
-            if poll > 0 {
+            age_meter.update(&self.spool, &self.tail);
+
+            let is_sync_due = poll == 0;
+            if !is_sync_due {
                 continue;
             }
-            low_disk_syncs = if self.has_free_space(&self.spool.lock()) { 0 } else { low_disk_syncs + 1 };
-            let outcome = match low_disk_syncs == LOW_DISK_SYNCS_MAX {
-                true => self.spool.lock().clear(),
-                false => self.sync(),
-            };
-            if let (Err(error), false) = (&outcome, has_failed) {
-                warn!("collected changes are not durable: a crash may leave a gap", error = error.to_string());
+
+            if self.has_free_space(&self.spool.lock()) {
+                low_disk_syncs = 0;
+            } else {
+                low_disk_syncs += 1;
+            }
+            let outcome = if low_disk_syncs == LOW_DISK_SYNCS_MAX { self.spool.lock().clear() } else { self.sync() };
+
+            // Only the first failure in a row is logged.
+            if !has_failed && let Err(error) = &outcome {
+                warn!(
+                    "the changes that were collected for backups can't be synced to disk, so a crash may leave a gap \
+                     in the backups: check this member's disk",
+                    error = error.to_string()
+                );
             }
             has_failed = outcome.is_err();
         }
     }
 
-    /// Spools the entries applied since the last call.
+    /// Adds the entries that were applied since the last call to the spool. If the disk is nearly full or the write
+    /// fails, they are skipped, which leaves a gap.
     pub(crate) fn collect(&self) {
         // Lock first, so that two collecting threads add their batches in order.
         let mut spool = self.spool.lock();
-        let batches = if spool.is_loaded { self.tap.take() } else { Vec::new() };
-        let Some(last) = batches.last().map(|last| last.through) else { return };
+        if !spool.is_loaded {
+            return;
+        }
+        let batches = self.tap.take();
+        let Some(last_index) = batches.last().map(|last| last.through) else { return };
+
         let available_bytes = match self.admitter.disk_free_bytes() {
             // Free space is not measured yet.
             0 => u64::MAX,
             free_bytes => free_bytes.saturating_sub(disk_reserve::reserved_bytes()),
         };
         spool.fit_store(self.store.get().in_use_bytes(), available_bytes);
-        let outcome = match self.has_free_space(&spool) {
-            true => add(&mut spool, batches, &self.tap, &self.wal),
-            false => Err(io::Error::other("the disk of the data directory is nearly full")),
+
+        let outcome = if self.has_free_space(&spool) {
+            add_batches(&mut spool, batches, &self.tap, &self.wal)
+        } else {
+            Err(io::Error::other("the disk of the data directory is nearly full"))
         };
         if let Err(error) = outcome {
+            // Only the beginning of a gap is logged.
             if !spool.ends_in_gap() {
-                warn!("changes are not collected; the next backup will be a full one", error = error.to_string());
+                warn!(
+                    "changes can't be collected for incremental backups, so the next backup will be a full one: check \
+                     this member's disk",
+                    error = error.to_string()
+                );
             }
-            spool.skip_through(last);
+            spool.skip_through(last_index);
         }
     }
 
-    /// Makes the spool durable, and lets the WAL release what the spool has.
+    /// Makes the spool durable, and lets the WAL release the entries that the spool has added or skipped.
     pub(crate) fn sync(&self) -> io::Result<()> {
         let mut spool = self.spool.lock();
         let through = spool.seen_through();
         if !self.tap.is_open() || through == Index::new(0) {
             return Ok(());
         }
+
+        // The entries are released even if the sync fails. A crash may then leave a gap in the backups.
         let synced = spool.sync();
         self.wal.retain_after(Some(through));
-        synced.and(self.tap.refused().drop_through(through))
+        let dropped = self.tap.refused().drop_through(through);
+        synced.and(dropped)
     }
 
-    /// Collects nothing until the tap is opened again, and drops what was collected.
+    /// Closes the tap and clears the spool. Nothing is collected until the tap is opened again.
     pub(crate) fn close(&self) -> io::Result<()> {
         self.tail.clear_target();
         let mut spool = self.spool.lock();
@@ -121,12 +151,21 @@ impl Collector {
         spool.clear()
     }
 
-    /// The spool may take half of the space above the reserve, and more if that leaves enough for a copy of the store.
+    /// Returns true if the disk has space for the spool to grow.
+    ///
+    /// The spool may take half of the space above the reserve. It may take more, if enough stays free for a copy of the
+    /// store.
     fn has_free_space(&self, spool: &Spool) -> bool {
-        let (free_bytes, (store_bytes, _)) = (self.admitter.disk_free_bytes(), self.admitter.space());
-        let spare_bytes = spool.bytes_after(Index::new(0)).min(SPARE_BYTES_MIN.max(store_bytes + store_bytes / 8));
-        // 0 until free space is first measured.
-        free_bytes == 0 || free_bytes > disk_reserve::reserved_bytes() + spare_bytes
+        let free_bytes = self.admitter.disk_free_bytes();
+        // Free space is not measured yet.
+        if free_bytes == 0 {
+            return true;
+        }
+
+        let (store_bytes, _) = self.admitter.space();
+        let store_copy_bytes = SPARE_BYTES_MIN.max(store_bytes + store_bytes / 8);
+        let spare_bytes = spool.total_bytes().min(store_copy_bytes);
+        free_bytes > disk_reserve::reserved_bytes() + spare_bytes
     }
 }
 
@@ -134,23 +173,75 @@ impl Collector {
 ///
 /// # Errors
 /// When the spool can't be written.
-fn add(spool: &mut Spool, batches: Vec<AppliedRun>, tap: &BackupTap, wal: &Reader) -> io::Result<()> {
+fn add_batches(spool: &mut Spool, batches: Vec<AppliedRun>, tap: &BackupTap, wal: &Reader) -> io::Result<()> {
     let last = batches.iter().rfind(|batch| batch.is_in_wal).map_or(Index::new(0), |batch| batch.through);
     let mut source = WalSource { tap, reader: wal, last, first: Index::new(0), positions: Vec::new() };
+
     for AppliedRun { after, through, revision, at_ms, entries, is_in_wal } in batches {
-        let (block, end) = (Block { after, through, revision, at_ms, entries }, spool.end().through);
-        if after > end && end > Index::new(0) {
-            let (after, before) = (end.get(), after.next().get());
-            warn!("this member lacks changes for backups", "after-index" = after, "before-index" = before);
+        let spool_end = spool.end().through;
+        let follows_gap = after > spool_end && spool_end > Index::new(0);
+        if follows_gap {
+            warn!(
+                "this member did not collect some Raft entries, so its incremental backups can't include them",
+                "after-index" = spool_end.get(),
+                "before-index" = after.next().get()
+            );
         }
+
+        let block = Block { after, through, revision, at_ms, entries };
         if !is_in_wal {
             spool.add(block)?;
-        } else if let Err(reason) = source.fill(spool, block.clone())? {
-            warn!("entries for backups can't be read from the WAL", index = through.get(), reason = reason);
-            spool.add(Block { after: through, ..block })?;
+            continue;
+        }
+
+        match source.copy_to_spool(spool, block.clone()) {
+            Ok(()) => {}
+            Err(WalCopyError::Spool(error)) => return Err(error),
+            Err(WalCopyError::Unavailable(reason)) => {
+                warn!(
+                    "some Raft entries can't be read from the WAL, so this member's incremental backups can't \
+                     include them",
+                    index = through.get(),
+                    reason = reason.to_string()
+                );
+                // An empty block marks the end of the gap.
+                spool.add(Block { after: through, ..block })?;
+            }
         }
     }
     Ok(())
+}
+
+/// The reason why entries were not copied from the WAL to the spool.
+enum WalCopyError {
+    /// The entries can't be read. They become a gap.
+    Unavailable(Unavailable),
+    /// The spool can't be written.
+    Spool(io::Error),
+}
+
+/// The reason why the WAL can't supply entries.
+enum Unavailable {
+    /// The list of refused entries does not reach back so far.
+    RefusalsUnknown,
+    NoEntry(Index),
+    Read(LogError),
+}
+
+impl From<Unavailable> for WalCopyError {
+    fn from(reason: Unavailable) -> Self {
+        Self::Unavailable(reason)
+    }
+}
+
+impl fmt::Display for Unavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::RefusalsUnknown => f.write_str("this member has no record of which of these entries it refused"),
+            Self::NoEntry(index) => write!(f, "the WAL has no entry {index}"),
+            Self::Read(error) => error.fmt(f),
+        }
+    }
 }
 
 /// The WAL as a source of entries.
@@ -165,46 +256,53 @@ struct WalSource<'a> {
 }
 
 impl WalSource<'_> {
-    /// Fills an empty block from the WAL and adds it to the spool. The inner error says why the WAL can't supply the
-    /// entries.
-    fn fill(&mut self, spool: &mut Spool, template: Block) -> io::Result<Result<(), String>> {
-        let (after, through) = (template.after.max(spool.end().through), template.through);
+    /// Copies the entries in the range of `template` from the WAL to the spool, except those that apply refused.
+    /// `template` is a block without entries. A large range is split into blocks of about [`BLOCK_BYTES`].
+    fn copy_to_spool(&mut self, spool: &mut Spool, template: Block) -> Result<(), WalCopyError> {
+        let after = template.after.max(spool.end().through);
+        let through = template.through;
         if after >= through {
-            return spool.add(template).map(Ok);
+            return spool.add(template).map_err(WalCopyError::Spool);
         }
-        let Some(refused) = self.tap.refused().between(after, through) else {
-            return Ok(Err("the list of refused entries does not cover them".to_owned()));
-        };
+
+        let refused = self.tap.refused().between(after, through).ok_or(Unavailable::RefusalsUnknown)?;
+        // After a failure, each batch searches again: the WAL may have a later batch even if an earlier one is gone.
         if self.positions.is_empty() {
-            // The WAL may have a later batch even if it lacks this one.
-            match self.reader.locate(after.next(), self.last) {
-                Ok(positions) => (self.first, self.positions) = (after.next(), positions),
-                Err(error) => return Ok(Err(error.to_string())),
-            }
+            self.positions = self.reader.locate(after.next(), self.last).map_err(Unavailable::Read)?;
+            self.first = after.next();
         }
-        let (mut block, mut bytes) = (Block { after, ..template.clone() }, 0);
+
+        let mut block = Block { after, ..template.clone() };
+        let mut block_bytes = 0;
         for index in (after.get() + 1..=through.get()).map(Index::new) {
-            let position =
-                usize::try_from(index.since(self.first)).ok().and_then(|position| self.positions.get(position));
-            let entry = match position.map(|position| self.reader.read(*position)) {
-                Some(Ok(entry)) => entry,
-                missing => {
+            let entry = match self.read_entry(index) {
+                Ok(entry) => entry,
+                Err(reason) => {
                     self.positions.clear();
-                    let error = missing.and_then(Result::err).map(|error| error.to_string());
-                    return Ok(Err(error.unwrap_or_else(|| format!("the WAL has no entry {index}"))));
+                    return Err(reason.into());
                 }
             };
             if is_command(&entry) && !refused.contains(&index) {
-                bytes += entry.data.len();
+                block_bytes += entry.data.len();
                 block.entries.push((index, entry.data));
             }
-            if bytes >= BLOCK_BYTES && index < through {
-                let part = std::mem::replace(&mut block, Block { after: index, ..template.clone() });
-                spool.add(Block { through: index, revision: UNKNOWN_REVISION, ..part })?;
-                bytes = 0;
+
+            if block_bytes >= BLOCK_BYTES && index < through {
+                // The revision is known only at the end of the whole range.
+                let full_block = Block { through: index, revision: UNKNOWN_REVISION, ..block };
+                spool.add(full_block).map_err(WalCopyError::Spool)?;
+                block = Block { after: index, ..template.clone() };
+                block_bytes = 0;
             }
         }
-        spool.add(block).map(Ok)
+        spool.add(block).map_err(WalCopyError::Spool)
+    }
+
+    /// Reads one of the entries that were located in the WAL.
+    fn read_entry(&self, index: Index) -> Result<LogEntry, Unavailable> {
+        let offset = usize::try_from(index.since(self.first)).ok();
+        let position = offset.and_then(|offset| self.positions.get(offset)).ok_or(Unavailable::NoEntry(index))?;
+        self.reader.read(*position).map_err(Unavailable::Read)
     }
 }
 
@@ -241,7 +339,7 @@ pub(crate) mod tests {
         append(&mut log, 1..=6, 1, BLOCK_BYTES / 2);
         append(&mut log, 4..=8, 2, BLOCK_BYTES / 2);
         tap.refused().add(Index::new(5));
-        add(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], &tap, &log.reader()).unwrap();
+        add_batches(&mut spool, vec![in_wal(1, 6), in_wal(6, 7)], &tap, &log.reader()).unwrap();
         let run = spool.run_after(Index::new(1)).unwrap();
         let mut found = Vec::new();
         run.visit(&mut |_, block| {
@@ -253,17 +351,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_wal_keeps_what_the_spool_lacks_and_what_it_released_is_a_gap() {
+    fn the_wal_keeps_entries_that_are_not_spooled_and_released_ones_are_a_gap() {
         for (kept, expected) in [(Some(Index::new(2)), (2..=20).collect()), (None, vec![2])] {
             let (dir, tap, mut log) = (tempfile::tempdir().unwrap(), BackupTap::default(), log());
             let mut spool = opened(dir.path());
             append(&mut log, 1..=20, 1, 2_000);
-            add(&mut spool, vec![in_wal(1, 2)], &tap, &log.reader()).unwrap();
+            add_batches(&mut spool, vec![in_wal(1, 2)], &tap, &log.reader()).unwrap();
             log.reader().retain_after(kept);
             let mark = SnapshotMark { index: Index::new(18), term: Term::new(1), ..SnapshotMark::default() };
             log.mark_snapshot(&mark).unwrap();
             log.release_to(mark.index).unwrap();
-            add(&mut spool, vec![in_wal(2, 19), in_wal(19, 20)], &tap, &log.reader()).unwrap();
+            add_batches(&mut spool, vec![in_wal(2, 19), in_wal(19, 20)], &tap, &log.reader()).unwrap();
             assert_eq!((indexes(&mut spool, 1), indexes(&mut spool, 19).last()), (expected, Some(&20)));
         }
     }

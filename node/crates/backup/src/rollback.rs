@@ -6,12 +6,12 @@
 use std::io;
 
 use kuorum_base::warn;
-use kuorum_wal::{Index, Reader};
+use kuorum_wal::{Index, Position, Reader};
 
 use crate::spool::{Spool, SpoolEnd, checksum};
 use crate::state::BackupState;
 
-/// The newest segments that are compared with the WAL. That reads the WAL from the first of them on.
+/// The number of newest segments that are compared with the WAL. The WAL is scanned from the first of them on.
 const COMPARED_SEGMENTS_MAX: usize = 8;
 
 /// The WAL, and its last index before this process appended to it.
@@ -20,8 +20,11 @@ pub(crate) struct WalAtStart<'a> {
     pub(crate) end: Index,
 }
 
-/// Drops all that the loaded spool and the state say of undone entries. A lone member then begins a new branch. Any
-/// other member may get the same entries again, so the backups decide, see `runner::branch`.
+/// Removes the entries that a rollback has undone from the loaded spool, and forgets the backups that have them. Does
+/// nothing if there was no rollback.
+///
+/// The only member of a cluster then begins a new branch. Any other member may get the same entries again from its
+/// peers, so the backups in the target decide, see `runner::branch`.
 pub(crate) fn forget_undone(
     spool: &mut Spool,
     state: &mut BackupState,
@@ -29,12 +32,12 @@ pub(crate) fn forget_undone(
     member_count: usize,
 ) -> io::Result<()> {
     let ends = spool.segment_ends();
-    let intact = intact_segments(&ends, wal);
-    let intact_through = match intact == ends.len() {
-        true => wal.end,
-        false => ends[..intact].last().map_or(Index::new(0), |end| end.through),
-    };
-    if intact == ends.len() && !state.has_backup_after(intact_through) {
+    let intact_count = count_intact_segments(&ends, wal);
+    let is_spool_intact = intact_count == ends.len();
+    let kept_through = ends[..intact_count].last().map_or(Index::new(0), |end| end.through);
+
+    let intact_through = if is_spool_intact { wal.end } else { kept_through };
+    if is_spool_intact && !state.has_backup_after(intact_through) {
         return Ok(());
     }
     warn!(
@@ -42,31 +45,67 @@ pub(crate) fn forget_undone(
         "wal-index" = wal.end.get(),
         "collected-index" = spool.end().through.get()
     );
-    // The state comes first, since the spool is the evidence. The spool is cut even if the state can't be saved.
+
+    // The state is saved first, because the spool is the evidence of the rollback. The spool is truncated even if the
+    // state can't be saved.
     let forked = if member_count == 1 { state.require_fork() } else { Ok(()) };
     let forgotten = state.forget_backups_after(intact_through);
-    spool.truncate(intact).and(forked).and(forgotten)
+
+    assert!(kept_through <= wal.end, "the spool would keep entry {kept_through}, but the WAL ends at {}", wal.end);
+    let truncated = spool.truncate(intact_count);
+    truncated.and(forked).and(forgotten)
 }
 
-/// The number of leading segments that the WAL does not contradict. Requests have random ids, so a segment's last
-/// change stands for all before it.
-fn intact_segments(ends: &[SpoolEnd], wal: &WalAtStart<'_>) -> usize {
-    let within = ends.iter().take_while(|end| end.through <= wal.end).count();
-    let Some(last) = ends[..within].last() else { return 0 };
-    let compared = within.saturating_sub(COMPARED_SEGMENTS_MAX)..within;
-    // The WAL may have released the older entries.
-    let located = compared.clone().find_map(|number| {
-        let first = ends[number].changed;
-        Some((first, wal.reader.locate(first, last.changed).ok()?))
-    });
-    let Some((first, positions)) = located else { return within };
-    let tail_in_wal = |end: &SpoolEnd| {
-        let position = positions.get(usize::try_from(end.changed.get().checked_sub(first.get())?).ok()?)?;
-        let entry = wal.reader.read(*position).ok()?;
+/// Returns the number of leading spool segments that the WAL does not contradict. `ends` has the end of each segment.
+///
+/// Only the last change of a segment is compared. Requests have random ids, so if it matches, all before it match.
+fn count_intact_segments(ends: &[SpoolEnd], wal: &WalAtStart<'_>) -> usize {
+    // A segment that ends beyond the WAL has undone entries.
+    let within_count = ends.iter().take_while(|end| end.through <= wal.end).count();
+    let first_compared = within_count.saturating_sub(COMPARED_SEGMENTS_MAX);
+    let compared = &ends[first_compared..within_count];
+    let Some(located) = LocatedEntries::of_last_changes(compared, wal.reader) else { return within_count };
+
+    for (offset, end) in compared.iter().enumerate() {
+        if let Some(in_wal) = located.checksum_at(end.changed)
+            && let Some(in_spool) = end.tail
+            && in_spool != in_wal
+        {
+            return first_compared + offset;
+        }
+    }
+    within_count
+}
+
+/// The positions of consecutive entries in the WAL.
+struct LocatedEntries<'a> {
+    reader: &'a Reader,
+    /// The index of the entry at `positions[0]`.
+    first: Index,
+    positions: Vec<Position>,
+}
+
+impl<'a> LocatedEntries<'a> {
+    /// Locates the last change of each spool segment, as far as the WAL still has them. Returns `None` if it has none.
+    fn of_last_changes(ends: &[SpoolEnd], reader: &'a Reader) -> Option<Self> {
+        let last = ends.last()?.changed;
+
+        // The WAL may have released the older entries.
+        for end in ends {
+            if let Ok(positions) = reader.locate(end.changed, last) {
+                return Some(Self { reader, first: end.changed, positions });
+            }
+        }
+        None
+    }
+
+    /// Returns the checksum of an entry. Returns `None` if the entry was not located, or can't be read.
+    fn checksum_at(&self, index: Index) -> Option<u32> {
+        let offset = index.get().checked_sub(self.first.get())?;
+        let position = self.positions.get(usize::try_from(offset).ok()?)?;
+        let entry = self.reader.read(*position).ok()?;
         Some(checksum(&(entry.index, entry.data)))
-    };
-    let differs = |end: &SpoolEnd| end.tail.zip(tail_in_wal(end)).is_some_and(|(spooled, logged)| spooled != logged);
-    compared.into_iter().find(|number| differs(&ends[*number])).unwrap_or(within)
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! The entries since the last backup, on this member's disk.
+//! The spool: the Raft entries since the last backup, on this member's disk.
 //!
 //! Clients compact history every few minutes, and the Raft log is truncated. So the entries of an increment are
-//! collected as they are applied, in segment files. A backup copies the entries and then releases them.
+//! collected as they are applied, as [blocks](crate::block) in segment files. A backup copies the entries and then
+//! releases them. A *change* is an entry that a block holds: one that a restore must replay.
 //!
 //! Every member that could take backups has a spool, so that it can take over from a failed member. Each releases the
 //! entries that it finds in any member's backup.
@@ -10,7 +11,7 @@
 //! installed, and when the spool overflows. The run before a gap stays until it is backed up, and a full backup
 //! follows.
 //!
-//! The spool is synced each second. Entries that a crash cuts off are applied again, or read from the WAL.
+//! The spool is synced each second. Entries that are lost in a crash are applied again, or read from the WAL.
 
 mod heads;
 
@@ -34,12 +35,13 @@ const SUFFIX: &str = "spool";
 /// removes it.
 pub(crate) const REFUSED_FILE: &str = "refused.spool";
 
+/// The segment files of the spool, and the range of entries in each.
 pub(crate) struct Spool {
     dir: LocalPath,
     bytes_max: u64,
     /// Oldest first. All but the last are complete.
     segments: VecDeque<SpoolSegment>,
-    /// The last segment. `None` until the next block.
+    /// The open file of the last segment. With `None`, the next block starts a new segment.
     file: Option<Box<dyn Write + Send>>,
     /// The number in the name of the last segment. Names sort as the segments do.
     number: u64,
@@ -60,12 +62,13 @@ pub(crate) struct SpoolEnd {
     pub(crate) at_ms: u64,
     /// The last entry that changed anything, or may have.
     pub(crate) changed: Index,
-    /// The checksum of that entry, if the spool had it. Requests have random ids, so it tells branches apart.
+    /// The checksum of that entry, if the spool had it. Requests have random ids, so it distinguishes branches.
     pub(crate) tail: Option<u32>,
-    /// Like `changed`, without the states of plugins.
+    /// The last entry that changed anything other than a plugin's state, or may have.
     pub(crate) written: Index,
 }
 
+/// One file of the spool. Its blocks follow each other without a gap.
 #[derive(Clone)]
 struct SpoolSegment {
     path: LocalPath,
@@ -76,7 +79,8 @@ struct SpoolSegment {
     is_synced: bool,
 }
 
-/// The place of a checksum. Reading it may take a whole segment, so that is done without the lock.
+/// The location of an entry's checksum. Reading the checksum may scan a whole segment, so that is done without the
+/// spool's lock.
 pub(crate) struct ChecksumAt {
     segment: SpoolSegment,
     index: Index,
@@ -86,200 +90,286 @@ pub(crate) struct ChecksumAt {
 pub(crate) struct SpoolRun {
     /// Each file, with the length of its complete blocks.
     files: Vec<(LocalPath, u64)>,
+    /// The entry before the run.
     after: Index,
     pub(crate) end: SpoolEnd,
 }
 
 impl Spool {
+    /// Makes an empty spool. [`Spool::load`] finds the segments in `dir`.
     pub(crate) fn new(dir: LocalPath) -> Self {
-        let (segments, none) = (VecDeque::new(), Index::new(0));
-        let bytes_max = SPOOL_BYTES_MAX;
-        Self { dir, bytes_max, segments, file: None, number: 0, is_loaded: false, skipped: none, backed_up: none }
+        Self {
+            dir,
+            bytes_max: SPOOL_BYTES_MAX,
+            segments: VecDeque::new(),
+            file: None,
+            number: 0,
+            is_loaded: false,
+            skipped: Index::new(0),
+            backed_up: Index::new(0),
+        }
     }
 
-    /// Lets the spool grow to the size of a full backup. Its first increment needs all entries since it began,
-    /// and its minimum rate keeps those below its size. With a fixed bound, each full backup of a large store could
-    /// cause the next.
+    /// Sets the spool's size limit to the size of the store, but at most to half of the disk space that the spool could
+    /// use. The limit is never below [`SPOOL_BYTES_MAX`].
     ///
-    /// It grows so only into half of the space that it and `available_bytes` are together.
+    /// The first increment after a full backup needs all entries since that backup began. The backup's minimum rate
+    /// keeps them below the size of the store. With a fixed limit, each full backup of a large store could overflow the
+    /// spool, and so cause the next.
     pub(crate) fn fit_store(&mut self, store_bytes: u64, available_bytes: u64) {
-        let share_bytes = available_bytes.saturating_add(self.bytes_after(Index::new(0))) / 2;
-        self.bytes_max = SPOOL_BYTES_MAX.max(store_bytes.min(share_bytes));
+        let usable_bytes = available_bytes.saturating_add(self.total_bytes());
+        let wanted_bytes = store_bytes.min(usable_bytes / 2);
+        self.bytes_max = wanted_bytes.max(SPOOL_BYTES_MAX);
     }
 
-    /// Loads the segments on disk. Call it first.
+    /// Loads the segments on disk, in their order. Call it before anything is added.
     pub(crate) fn load(&mut self) -> io::Result<()> {
         self.is_loaded = true;
-        let mut paths = Vec::new();
+
+        let mut files = Vec::new();
         for file in self.dir.list()? {
-            let number = file.path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-            if let Some(number) = number.filter(|_| file.path.extension().is_some_and(|suffix| suffix == SUFFIX)) {
+            if let Some(number) = segment_number(&file) {
                 self.number = self.number.max(number);
-                paths.push(file);
+                files.push(file);
             }
         }
-        paths.sort_by(|one, other| one.path.cmp(&other.path));
-        paths.into_iter().try_for_each(|path| self.load_segment(path))
+        files.sort_by(|one, other| one.path.cmp(&other.path));
+
+        for file in files {
+            self.load_segment(file)?;
+        }
+        Ok(())
     }
 
-    /// Adds a segment found on disk, truncating it at the first corrupt block.
-    fn load_segment(&mut self, path: LocalPath) -> io::Result<()> {
-        let mut reader = BufReader::new(path.open()?);
+    /// Adds a segment that was found on disk. Truncates the file at the first block that is unreadable or out of
+    /// order. Removes a file that has no usable block.
+    fn load_segment(&mut self, file: LocalPath) -> io::Result<()> {
+        // Other files in the directory, such as the list of refused entries, must not be truncated or removed.
+        assert!(segment_number(&file).is_some(), "{} is not a spool segment", file.path.display());
+
+        let mut reader = BufReader::new(file.open()?);
         let mut segment: Option<SpoolSegment> = None;
         while let Ok(Some(encoded)) = Block::read_bytes(&mut reader) {
-            let length = encoded.len() as u64;
+            let block_bytes = encoded.len() as u64;
             let Ok(block) = Block::decode(encoded) else { break };
-            let follows = match &segment {
+
+            // A gap is possible only between two segments.
+            let is_in_order = match &segment {
                 Some(segment) => block.after == segment.end.through,
                 None => block.after >= self.end().through,
             };
-            if !follows {
+            if !is_in_order {
                 break;
             }
-            segment.get_or_insert_with(|| self.segment_after(block.after, path.clone())).add(&block, length);
+
+            let segment = segment.get_or_insert_with(|| self.segment_after(block.after, file.clone()));
+            segment.add(&block, block_bytes);
         }
-        let Some(segment) = segment else { return path.remove() };
-        path.files.truncate(&path.path, segment.bytes)?;
+
+        let Some(segment) = segment else { return file.remove() };
+        assert!(
+            segment.bytes > 0,
+            "the blocks of {} through entry {} have no size",
+            file.path.display(),
+            segment.end.through
+        );
+        file.files.truncate(&file.path, segment.bytes)?;
         self.segments.push_back(segment);
         Ok(())
     }
 
+    /// Returns an empty segment for the entries after the index `after`, to follow the last segment.
     fn segment_after(&self, after: Index, path: LocalPath) -> SpoolSegment {
         let end = self.end();
         let start = if end.through == after {
             end
         } else {
+            // The entries in the gap are unknown, so the last of them counts as a change.
             SpoolEnd { through: after, changed: after, written: after, tail: None, ..end }
         };
         SpoolSegment { path, start, end: start, bytes: 0, is_synced: false }
     }
 
+    /// Returns the end of the last segment. All its numbers are 0 if the spool is empty.
     pub(crate) fn end(&self) -> SpoolEnd {
         self.segments.back().map_or_else(SpoolEnd::default, |last| last.end)
     }
 
-    /// The end of each segment, oldest first.
+    /// Returns the end of each segment, oldest first.
     pub(crate) fn segment_ends(&self) -> Vec<SpoolEnd> {
         self.segments.iter().map(|segment| segment.end).collect()
     }
 
-    /// Keeps this many segments. The others are forgotten even if their files can't be removed.
+    /// Keeps the oldest `count` segments, and removes the others. Those are forgotten even if their files can't be
+    /// removed.
     pub(crate) fn truncate(&mut self, count: usize) -> io::Result<()> {
+        assert!(count <= self.segments.len(), "can't keep {count} of {} spool segments", self.segments.len());
+
         self.file = None;
         let dropped = self.segments.split_off(count);
-        dropped.iter().rev().try_for_each(|segment| segment.path.remove())?;
+        for segment in dropped.iter().rev() {
+            segment.path.remove()?;
+        }
         self.dir.sync()
     }
 
-    /// The last entry that was added or skipped.
+    /// Returns the last entry that was added or skipped.
     pub(crate) fn seen_through(&self) -> Index {
         self.end().through.max(self.skipped)
     }
 
-    /// Whether entries were skipped since the last one that was added.
+    /// Returns true if entries were skipped since the last one that was added.
     pub(crate) fn ends_in_gap(&self) -> bool {
         self.skipped > self.end().through
     }
 
-    /// Records that the entries up to this index are lost to the spool.
+    /// Records that the entries up to this index were not collected. They become a gap.
     pub(crate) fn skip_through(&mut self, index: Index) {
         self.skipped = index;
     }
 
-    /// The size of the segments with entries after this index.
+    /// Returns the size of the segments that have entries after this index.
     pub(crate) fn bytes_after(&self, index: Index) -> u64 {
         self.segments.iter().filter(|segment| segment.end.through > index).map(|segment| segment.bytes).sum()
     }
 
-    /// The segments from the one that reaches this entry up to the next gap.
-    fn segments_from(&self, index: Index) -> impl Iterator<Item = &SpoolSegment> {
-        let reaches = |segment: &SpoolSegment| (segment.start.through..=segment.end.through).contains(&index);
-        let first = self.segments.iter().position(reaches).unwrap_or(self.segments.len());
-        let mut through = None;
-        self.segments.range(first..).take_while(move |segment| {
-            through.replace(segment.end.through).is_none_or(|through| through == segment.start.through)
-        })
+    /// Returns the size of the spool on disk.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.bytes_after(Index::new(0))
     }
 
-    /// The end of the run that continues from this index. `None` if there is none.
+    /// Returns the segments from the first one that touches this index up to the next gap. Returns none if the index
+    /// is in a gap or outside the spool.
+    fn segments_from(&self, index: Index) -> impl Iterator<Item = &SpoolSegment> {
+        let segments = &self.segments;
+        let Some(first) = segments.iter().position(|segment| segment.touches(index)) else {
+            return segments.range(0..0);
+        };
+
+        let mut last = first;
+        while segments.get(last + 1).is_some_and(|next| next.start.through == segments[last].end.through) {
+            last += 1;
+        }
+        segments.range(first..=last)
+    }
+
+    /// Returns the end of the run that continues from this index. Returns `None` if there is no such run.
     pub(crate) fn end_after(&self, index: Index) -> Option<SpoolEnd> {
         self.segments_from(index).last().map(|last| last.end)
     }
 
-    /// Whether the spool has all entries after this index.
+    /// Returns true if the spool has all entries after this index, without a gap.
     pub(crate) fn has_all_after(&self, index: Index) -> bool {
         self.end_after(index).is_some_and(|end| end.through == self.seen_through())
     }
 
-    /// The last entry that changed anything, or may have.
+    /// Returns the last entry that changed anything. A skipped entry counts as a change.
     pub(crate) fn last_change(&self) -> Index {
         if self.ends_in_gap() { self.skipped } else { self.end().changed }
     }
 
-    /// Like [`Spool::last_change`], without the states of plugins.
+    /// Returns the last entry that changed anything other than a plugin's state. A skipped entry counts as such.
     pub(crate) fn last_write(&self) -> Index {
         if self.ends_in_gap() { self.skipped } else { self.end().written }
     }
 
-    /// Locates the checksum of the last change up to this entry, see [`SpoolEnd::tail`].
+    /// Locates the checksum of the last change up to this index, see [`SpoolEnd::tail`]. Returns `None` if the index is
+    /// in a gap or outside the spool.
     pub(crate) fn checksum_at(&self, index: Index) -> Option<ChecksumAt> {
-        self.segments_from(index).next().map(|segment| ChecksumAt { segment: segment.clone(), index })
+        let segment = self.segments_from(index).next()?;
+        Some(ChecksumAt { segment: segment.clone(), index })
     }
 
-    /// Adds entries that were just applied.
+    /// Appends a block of entries that were just applied. Entries that the spool already has are left out.
     ///
     /// # Errors
     /// When the write fails. Entries added earlier stay.
     pub(crate) fn add(&mut self, mut block: Block) -> io::Result<()> {
+        // After a restart, some entries are applied again.
         let end = self.end().through;
         if block.through <= end {
-            // Applied again after a restart.
             return Ok(());
         }
         block.after = block.after.max(end);
         block.entries.retain(|(index, _)| *index > end);
+
+        // The entries after a gap begin a new segment.
         if block.after > end {
             self.file = None;
         }
         self.enforce_limit()?;
-        self.write(&block).inspect_err(|_| {
-            self.file = None;
-            if let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) {
-                // If this fails, the next start removes the empty segment.
-                empty.path.remove().ok();
-            }
-        })
-    }
 
-    /// Enforces the size bound. Segments that are backed up go first. Then a gap is cut after three quarters of the
-    /// bound: the entries before it continue the last backup, and the newest ones will continue the next.
-    fn enforce_limit(&mut self) -> io::Result<()> {
-        while self.segments.len() > 1 && self.bytes_after(Index::new(0)) > self.bytes_max {
-            let mut bytes = 0;
-            let victim = self.segments.iter().position(|segment| {
-                bytes += segment.bytes;
-                segment.end.through <= self.backed_up || bytes > self.bytes_max / 4 * 3
-            });
-            self.remove(victim.unwrap_or(0).min(self.segments.len() - 2))?;
+        if let Err(error) = self.write(&block) {
+            self.close_after_failed_write();
+            return Err(error);
         }
         Ok(())
     }
 
+    /// Closes the last segment, which may end in a partial block. Removes the segment if it has no whole block.
+    fn close_after_failed_write(&mut self) {
+        self.file = None;
+        let Some(empty) = self.segments.pop_back_if(|last| last.bytes == 0) else { return };
+
+        assert_eq!(empty.start, empty.end, "the empty spool segment {} has entries", empty.path.path.display());
+        // If this fails, the next start removes the empty segment.
+        empty.path.remove().ok();
+    }
+
+    /// Removes segments until the spool is within its size limit. The last segment always stays.
+    fn enforce_limit(&mut self) -> io::Result<()> {
+        while self.segments.len() > 1 && self.total_bytes() > self.bytes_max {
+            let second_last = self.segments.len() - 2;
+            let position = self.segment_to_evict().min(second_last);
+            self.remove(position)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the position of the segment that a full spool gives up first.
+    ///
+    /// Segments that are backed up go first. Then a gap is made after three quarters of the size limit. The entries
+    /// before the gap continue the last backup, and the newest entries will continue the next one.
+    fn segment_to_evict(&self) -> usize {
+        let kept_bytes_max = self.bytes_max / 4 * 3;
+        let mut bytes = 0;
+        for (position, segment) in self.segments.iter().enumerate() {
+            bytes += segment.bytes;
+            let is_backed_up = segment.end.through <= self.backed_up;
+            if is_backed_up || bytes > kept_bytes_max {
+                return position;
+            }
+        }
+        0
+    }
+
+    /// Appends a block to the last segment, or to a new one if that is closed. Closes a segment that is full.
     fn write(&mut self, block: &Block) -> io::Result<()> {
         if self.file.is_none() {
-            self.number = block.after.get().max(self.number + 1);
-            let path = self.dir.join(format!("{:020}.{SUFFIX}", self.number));
-            let new = path.files.create(&path.path)?;
-            self.segments.push_back(self.segment_after(block.after, path));
-            self.file = Some(new);
+            self.start_segment(block.after)?;
         }
-        let (file, segment) = self.file.as_mut().zip(self.segments.back_mut()).expect("the last segment is open");
+        let file = self.file.as_mut().expect("the last segment is open");
+        let segment = self.segments.back_mut().expect("the open file belongs to the last segment");
+
         let encoded = block.encode();
         file.write_all(&encoded)?;
         segment.add(block, encoded.len() as u64);
+
         if segment.bytes >= SEGMENT_BYTES {
             self.file = None;
         }
+        Ok(())
+    }
+
+    /// Creates and opens a segment for the entries after this index.
+    fn start_segment(&mut self, after: Index) -> io::Result<()> {
+        // The number always rises, so the new file replaces no older one.
+        self.number = after.get().max(self.number + 1);
+        let path = self.dir.join(format!("{:020}.{SUFFIX}", self.number));
+        let file = path.files.create(&path.path)?;
+
+        self.segments.push_back(self.segment_after(after, path));
+        self.file = Some(file);
         Ok(())
     }
 
@@ -295,69 +385,105 @@ impl Spool {
         self.dir.sync()
     }
 
-    /// The run that continues from this index. Closes the last segment, so that it can be read without the lock.
+    /// Returns the run that continues from this index, or `None` if there is none. Closes the last segment, so that the
+    /// run can be read without the spool's lock.
     pub(crate) fn run_after(&mut self, after: Index) -> Option<SpoolRun> {
         self.file = None;
+        let end = self.end_after(after)?;
+
         let later = self.segments_from(after).filter(|segment| segment.end.through > after);
         let files = later.map(|segment| (segment.path.clone(), segment.bytes)).collect();
-        Some(SpoolRun { files, after, end: self.end_after(after)? })
+        Some(SpoolRun { files, after, end })
     }
 
-    /// Removes the segments without an entry after `index`. The last one stays, since it says where the spool ends.
-    /// `backed_up` is the last entry of the newest backup.
-    pub(crate) fn release(&mut self, index: Index, backed_up: Index) -> io::Result<()> {
+    /// Removes the segments that have no entry after `keep_after`. The last segment stays, because it records where the
+    /// spool ends. `backed_up` is the last entry of the newest backup.
+    pub(crate) fn release(&mut self, keep_after: Index, backed_up: Index) -> io::Result<()> {
         self.backed_up = backed_up;
-        while self.segments.len() > 1 && self.segments[0].end.through <= index {
+        while self.segments.len() > 1 && self.segments[0].end.through <= keep_after {
+            let next_start = self.segments[1].start.through;
+            let released_end = self.segments[0].end.through;
+            assert!(
+                released_end <= next_start,
+                "the oldest spool segment ends at entry {released_end}, but the next starts after entry {next_start}"
+            );
             self.remove(0)?;
         }
         Ok(())
     }
 
+    /// Removes a closed segment and its file. The segment stays known if the file can't be removed.
     fn remove(&mut self, position: usize) -> io::Result<()> {
-        self.segments[position].path.remove()?;
+        let segment = &self.segments[position];
+        let is_open = self.file.is_some() && position == self.segments.len() - 1;
+        assert!(!is_open, "the spool segment {} is still being written", segment.path.path.display());
+
+        segment.path.remove()?;
         self.segments.remove(position);
         Ok(())
     }
 
+    /// Removes all segments, oldest first.
     pub(crate) fn clear(&mut self) -> io::Result<()> {
         self.file = None;
-        (0..self.segments.len()).try_for_each(|_| self.remove(0))
+        while !self.segments.is_empty() {
+            self.remove(0)?;
+        }
+        Ok(())
     }
 }
 
 impl SpoolSegment {
+    /// Records that a block of this size was appended to the file.
     fn add(&mut self, block: &Block, bytes: u64) {
-        (self.end, self.bytes, self.is_synced) = (self.end.with(block), self.bytes + bytes, false);
+        self.end = self.end.advanced_by(block);
+        self.bytes += bytes;
+        self.is_synced = false;
+    }
+
+    /// Returns true if the segment covers this entry, or starts right after it.
+    fn touches(&self, index: Index) -> bool {
+        self.start.through <= index && index <= self.end.through
     }
 }
 
 impl ChecksumAt {
+    /// Returns the checksum of the last change up to the index. Returns `None` if that change is unknown, or if the
+    /// segment can't be read.
     pub(crate) fn read(self) -> Option<u32> {
         let Self { segment, index } = self;
         if segment.end.changed <= index {
             return segment.end.tail;
         }
-        let mut tail = segment.start.tail;
-        let visited = visit(&segment.path, segment.bytes, &mut |_, block| {
-            tail = block.entries.iter().rfind(|(at, _)| *at <= index).map(checksum).or(tail);
+
+        let mut last_checksum = segment.start.tail;
+        let scanned = visit_file(&segment.path, segment.bytes, &mut |_, block| {
+            if let Some(entry) = block.entries.iter().rfind(|(entry_index, _)| *entry_index <= index) {
+                last_checksum = Some(checksum(entry));
+            }
             Ok(())
         });
-        visited.ok().and(tail)
+        if scanned.is_ok() { last_checksum } else { None }
     }
 }
 
 impl SpoolEnd {
-    fn with(self, block: &Block) -> Self {
-        let last = block.entries.last();
-        let last_write = block.entries.iter().rfind(|(_, data)| !is_plugin_state(data));
-        Self {
-            through: block.through,
-            revision: self.revision.max(block.revision),
-            at_ms: block.at_ms,
-            changed: last.map_or(self.changed, |(index, _)| *index),
-            tail: last.map(checksum).or(self.tail),
-            written: last_write.map_or(self.written, |(index, _)| *index),
+    /// Returns the end of the spool after `block` is appended at this point.
+    fn advanced_by(self, block: &Block) -> Self {
+        let mut end = self;
+        end.through = block.through;
+        // The block's revision may be unknown, which is 0.
+        end.revision = self.revision.max(block.revision);
+        end.at_ms = block.at_ms;
+
+        if let Some(entry @ (index, _)) = block.entries.last() {
+            end.changed = *index;
+            end.tail = Some(checksum(entry));
         }
+        if let Some((index, _)) = block.entries.iter().rfind(|(_, data)| !is_plugin_state(data)) {
+            end.written = *index;
+        }
+        end
     }
 }
 
@@ -365,7 +491,7 @@ impl SpoolEnd {
 type BlockVisitor<'a> = &'a mut dyn FnMut(&[u8], &Block) -> io::Result<()>;
 
 impl SpoolRun {
-    /// The size of the run's blocks. Its files may be far larger.
+    /// Reads the run, and returns the size of its blocks. Its files may be far larger.
     pub(crate) fn bytes(&self) -> io::Result<u64> {
         let mut total = 0;
         self.visit(&mut |bytes, _| {
@@ -375,36 +501,50 @@ impl SpoolRun {
         Ok(total)
     }
 
-    /// Calls the visitor for each block of the run.
+    /// Calls the visitor for each block of the run. The first block may begin with entries from before the run.
     pub(crate) fn visit(&self, visitor: BlockVisitor<'_>) -> io::Result<()> {
-        let mut within = |bytes: &[u8], block: &Block| {
-            let is_within = block.through > self.after && block.through <= self.end.through;
-            if is_within { visitor(bytes, block) } else { Ok(()) }
-        };
-        self.files.iter().try_for_each(|(path, bytes)| visit(path, *bytes, &mut within))
+        for (path, length) in &self.files {
+            visit_file(path, *length, &mut |bytes, block| {
+                let is_in_run = block.through > self.after && block.through <= self.end.through;
+                if is_in_run { visitor(bytes, block) } else { Ok(()) }
+            })?;
+        }
+        Ok(())
     }
 
-    /// Ends the run with the first block that reaches this entry.
+    /// Shortens the run, so that it ends with the first block that reaches this index and has a known revision. Returns
+    /// the whole run if there is no such block.
     pub(crate) fn until(self, index: Index) -> io::Result<Self> {
         let mut end = SpoolEnd::default();
         let mut is_reached = false;
         self.visit(&mut |_, block| {
             if !is_reached {
-                end = end.with(block);
+                end = end.advanced_by(block);
                 is_reached = block.through >= index && block.revision != UNKNOWN_REVISION;
             }
             Ok(())
         })?;
+
         Ok(if is_reached { Self { end, ..self } } else { self })
     }
 }
 
-/// Calls the visitor for each block in the first `length` bytes of a file.
-fn visit(path: &LocalPath, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> {
-    let (mut reader, mut read) = (BufReader::new(path.open()?), 0);
-    while read < length {
+/// Returns the number in the name of a segment file, or `None` for any other file.
+fn segment_number(file: &LocalPath) -> Option<u64> {
+    if file.path.extension()? != SUFFIX {
+        return None;
+    }
+    file.path.file_stem()?.to_str()?.parse().ok()
+}
+
+/// Calls the visitor for each block in the first `length` bytes of a file. Fails if a block is corrupt or missing.
+fn visit_file(path: &LocalPath, length: u64, visitor: BlockVisitor<'_>) -> io::Result<()> {
+    let mut reader = BufReader::new(path.open()?);
+    let mut offset = 0;
+    while offset < length {
         let bytes = Block::read_bytes(&mut reader)?.ok_or_else(block::corrupt)?;
-        read += bytes.len() as u64;
+        offset += bytes.len() as u64;
+
         let block = Block::decode(bytes.clone())?;
         visitor(&bytes, &block)?;
     }

@@ -1,4 +1,4 @@
-//! Finds blocks in the spool by their headers alone, without its lock. The last segment stays open meanwhile.
+//! Finds blocks in the spool by their headers alone, without the spool's lock. The last segment stays open meanwhile.
 
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write};
 use std::ops::ControlFlow;
@@ -10,13 +10,13 @@ use super::{Spool, SpoolSegment, checksum};
 use crate::block::{self, Block, BlockHead, UNKNOWN_REVISION};
 use crate::local_files::{LocalPath, ReadSeek};
 
-/// The segments with the entries after an index, each with the length that it had at one moment.
+/// The segments with the entries after an index, each with the length that it had when the view was made.
 pub(crate) struct SpoolView {
     files: Vec<Extent>,
     after: Index,
 }
 
-/// Whole blocks in one file.
+/// A range of bytes in one file. It consists of whole blocks.
 #[derive(Clone)]
 struct Extent {
     file: LocalPath,
@@ -24,11 +24,12 @@ struct Extent {
     end: u64,
 }
 
-/// The place up to which the last search has skipped blocks. The next one begins there.
+/// The position up to which the last search has skipped blocks. The next search begins there.
 #[derive(Clone, Default)]
 pub(crate) struct Bookmark {
     path: PathBuf,
     offset: u64,
+    /// The last entry before `offset`.
     through: Index,
 }
 
@@ -39,65 +40,80 @@ pub(crate) struct SpoolSlice {
     pub(crate) last: BlockHead,
     /// The checksum of the last change in the slice.
     pub(crate) checksum: u32,
-    /// Whether more blocks followed.
+    /// True if the slice ends at its size limit, so that more blocks may follow.
     pub(crate) is_cut: bool,
 }
 
 impl Spool {
-    /// The segments with entries after this index, also those behind a gap.
+    /// Returns a view of all segments with entries after this index, including those after a gap.
     pub(crate) fn view_all_after(&self, after: Index) -> SpoolView {
         SpoolView::of(self.segments.iter(), after)
     }
 
-    /// The segments of the run that continues from this index.
+    /// Returns a view of the segments that continue from this index, up to the next gap.
     pub(crate) fn view_run_after(&self, after: Index) -> SpoolView {
         SpoolView::of(self.segments_from(after), after)
     }
 }
 
 impl SpoolView {
+    /// Makes a view of those `segments` that have entries after the index `after`.
     fn of<'a>(segments: impl Iterator<Item = &'a SpoolSegment>, after: Index) -> Self {
         let later = segments.filter(|segment| segment.end.through > after);
         let files = later.map(|segment| Extent { file: segment.path.clone(), start: 0, end: segment.bytes });
         Self { files: files.collect(), after }
     }
 
-    /// The Unix time of the first change, in milliseconds.
+    /// Returns the Unix time of the first block that has a change, in milliseconds. Returns `None` if no block has one.
     pub(crate) fn first_change_ms(&self, bookmark: &mut Bookmark) -> io::Result<Option<u64>> {
         let mut first_ms = None;
         self.visit(bookmark, &mut |_, _, head| {
-            first_ms = head.has_entries().then_some(head.at_ms);
-            if first_ms.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if !head.has_entries() {
+                return ControlFlow::Continue(());
+            }
+            first_ms = Some(head.at_ms);
+            ControlFlow::Break(())
         })?;
         Ok(first_ms)
     }
 
-    /// The first blocks, until they have `bytes_max`. `None` if they have no change, or no end with a known revision
-    /// yet.
+    /// Returns the first blocks of the view, until they reach `bytes_max`.
+    ///
+    /// A slice must have a change, and must end in a block with a known revision. It grows beyond `bytes_max` until
+    /// both hold. Returns `None` if the view ends before that.
     pub(crate) fn slice(&self, bookmark: &mut Bookmark, bytes_max: u64) -> io::Result<Option<SpoolSlice>> {
-        let (mut extents, mut bytes) = (Vec::<Extent>::new(), 0);
-        let (mut last, mut last_change) = (None, None);
+        let mut extents: Vec<Extent> = Vec::new();
+        let mut bytes = 0;
+        // The header of the latest block, if a slice may end there.
+        let mut valid_end: Option<BlockHead> = None;
+        // The latest block that has entries.
+        let mut last_change: Option<Extent> = None;
+
         let is_cut = self.visit(bookmark, &mut |file, start, head| {
             let block = Extent { file: file.clone(), start, end: start + head.bytes };
-            match extents.last_mut().filter(|extent| extent.file.path == file.path) {
-                Some(extent) => extent.end = block.end,
-                None => extents.push(block.clone()),
+            match extents.last_mut() {
+                Some(extent) if extent.file.path == file.path => extent.end = block.end,
+                _ => extents.push(block.clone()),
             }
+            bytes += head.bytes;
+
             if head.has_entries() {
                 last_change = Some(block);
             }
-            (last, bytes) = (Some(head).filter(|head| head.revision != UNKNOWN_REVISION), bytes + head.bytes);
-            let is_full = bytes >= bytes_max && last.is_some() && last_change.is_some();
+            valid_end = if head.revision == UNKNOWN_REVISION { None } else { Some(head) };
+
+            let is_full = bytes >= bytes_max && valid_end.is_some() && last_change.is_some();
             if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        let (Some(last), Some(last_change)) = (last, last_change) else { return Ok(None) };
-        let block = Block::decode(Block::read_bytes(&mut last_change.open()?)?.ok_or_else(block::corrupt)?)?;
-        let checksum = block.entries.last().map(checksum).ok_or_else(block::corrupt)?;
+
+        let Some(last) = valid_end else { return Ok(None) };
+        let Some(last_change) = last_change else { return Ok(None) };
+        let checksum = last_change.read_last_checksum()?;
         Ok(Some(SpoolSlice { extents, last, checksum, is_cut }))
     }
 
-    /// Calls the visitor with the file, offset and header of each block after the index. Returns whether the visitor
-    /// stopped that.
+    /// Calls the visitor with the file, offset and header of each block that ends after the view's index. Returns true
+    /// if the visitor stopped the scan. Moves the bookmark past the earlier blocks.
     fn visit(
         &self,
         bookmark: &mut Bookmark,
@@ -105,9 +121,10 @@ impl SpoolView {
     ) -> io::Result<bool> {
         for extent in &self.files {
             let path = &extent.file.path;
-            let is_marked = bookmark.path == *path && bookmark.through <= self.after;
-            let mut offset = if is_marked { bookmark.offset } else { 0 };
+            let can_resume = bookmark.path == *path && bookmark.through <= self.after;
+            let mut offset = if can_resume { bookmark.offset } else { 0 };
             let mut reader = Extent { start: offset, ..extent.clone() }.open()?;
+
             while offset < extent.end {
                 let head = BlockHead::read_and_skip(&mut reader)?;
                 if head.through <= self.after {
@@ -123,16 +140,18 @@ impl SpoolView {
 }
 
 impl SpoolSlice {
+    /// Returns the size of the encoded blocks.
     pub(crate) fn bytes(&self) -> u64 {
         self.extents.iter().map(|extent| extent.end - extent.start).sum()
     }
 
-    /// Writes the blocks, after a check of each.
+    /// Copies the encoded blocks to `out`. Fails at the first block whose checksum is wrong.
     pub(crate) fn copy_to(&self, out: &mut dyn Write) -> io::Result<()> {
         for extent in &self.extents {
             let mut reader = extent.open()?.take(extent.end - extent.start);
             while reader.limit() > 0 {
-                out.write_all(&Block::read_bytes(&mut reader)?.ok_or_else(block::corrupt)?)?;
+                let encoded = Block::read_bytes(&mut reader)?.ok_or_else(block::corrupt)?;
+                out.write_all(&encoded)?;
             }
         }
         Ok(())
@@ -140,10 +159,19 @@ impl SpoolSlice {
 }
 
 impl Extent {
+    /// Opens the file at the start of the extent. The reader does not stop at the extent's end.
     fn open(&self) -> io::Result<BufReader<Box<dyn ReadSeek>>> {
         let mut file = self.file.open()?;
         file.seek(SeekFrom::Start(self.start))?;
         Ok(BufReader::new(file))
+    }
+
+    /// Reads the extent's first block, and returns the checksum of its last entry. The block must have entries.
+    fn read_last_checksum(&self) -> io::Result<u32> {
+        let encoded = Block::read_bytes(&mut self.open()?)?.ok_or_else(block::corrupt)?;
+        let block = Block::decode(encoded)?;
+        let last_entry = block.entries.last().ok_or_else(block::corrupt)?;
+        Ok(checksum(last_entry))
     }
 }
 

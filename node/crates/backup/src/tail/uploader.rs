@@ -1,4 +1,4 @@
-//! The `tail` thread: uploads pieces in this member's [turn](crate::decision::tail_turn).
+//! The `tail` thread: uploads tail segments in this member's [turn](crate::decision::tail_turn).
 //!
 //! It has normal priority and is not throttled, so that it keeps up on a saturated CPU and during a full backup.
 
@@ -15,30 +15,33 @@ use crate::context::Context;
 use crate::decision::tail_turn::{SegmentOrder, SegmentOutcome};
 use crate::directory::DirectoryTarget;
 use crate::own_directory::BackupDir;
-use crate::spool::{Bookmark, SpoolSlice};
+use crate::spool::{Bookmark, ChecksumAt, SpoolSlice};
 use crate::survey::lower_half;
 use crate::target::{ObjectMeta, Target};
 use crate::writer::{BackupError, BackupWriter};
 
-/// How often the thread checks whether a piece is due.
+/// How often the thread checks whether a tail segment is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The size at which a piece ends. One request takes it, and the other members see progress while a backlog is
-/// uploaded.
+/// The size at which a tail segment ends. It fits into one request, and the other members see progress while a backlog
+/// is uploaded.
 const SEGMENT_BYTES: u64 = 6 << 20;
-/// How long a member that stops waits for its last pieces.
+/// How long a member that stops waits for its last tail segments.
 const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Copies the newest entries of the spool to the target, as tail segments.
 #[derive(Clone)]
 pub(crate) struct Uploader {
     context: Arc<Context>,
     bookmark: Bookmark,
+    /// True from a failed upload until the next success. Only the first failure is logged.
     has_failed: bool,
 }
 
 impl Uploader {
-    /// `None` without `--backup-tail-interval`.
+    /// Turns the tail on, and returns its uploader. Returns `None` without `--backup-tail-interval`.
     pub(crate) fn enable(context: &Arc<Context>) -> Option<Self> {
-        context.handle.tail.enable(context.settings.member_id, context.settings.tail_interval_ms?);
+        let interval_ms = context.settings.tail_interval_ms?;
+        context.handle.tail.enable(context.settings.member_id, interval_ms);
         Some(Self { context: Arc::clone(context), bookmark: Bookmark::default(), has_failed: false })
     }
 
@@ -47,34 +50,48 @@ impl Uploader {
         std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
     }
 
-    /// Uploads the writes that no piece has, when the member stops. The target may hang, so that runs on a thread of
-    /// its own.
-    pub(crate) fn finish(mut self) {
-        let (done, outcome) = crossbeam_channel::bounded(1);
-        // The member may have given up waiting.
-        let upload = move || drop(done.send(self.upload_rest()));
-        let outcome = match std::thread::Builder::new().name("tail".into()).spawn(upload) {
-            Ok(_) => outcome.recv_timeout(LAST_UPLOAD_TIMEOUT).unwrap_or_else(|_| Err(BackupError::new("timeout"))),
-            Err(error) => Err(error.into()),
-        };
-        if let Err(failure) = outcome {
+    /// Uploads the writes that are not in the tail yet, when the member stops. A failure is only logged.
+    pub(crate) fn finish(self) {
+        if let Err(failure) = self.upload_rest_with_timeout() {
             warn!("the last writes of this member may be in no backup", reason = failure.to_string());
         }
     }
 
+    /// Runs [`Self::upload_rest`] on a thread of its own, because the target may hang. Waits for at most
+    /// [`LAST_UPLOAD_TIMEOUT`].
+    fn upload_rest_with_timeout(mut self) -> Result<(), BackupError> {
+        let (sender, receiver) = crossbeam_channel::bounded(1);
+        std::thread::Builder::new().name("tail".into()).spawn(move || {
+            // The receiver is gone if the timeout has passed.
+            sender.send(self.upload_rest()).ok();
+        })?;
+
+        receiver.recv_timeout(LAST_UPLOAD_TIMEOUT).unwrap_or_else(|_| {
+            let seconds = LAST_UPLOAD_TIMEOUT.as_secs();
+            Err(BackupError::new(format!("timeout: the upload to the backup target took more than {seconds} s")))
+        })
+    }
+
+    /// Uploads tail segments until the tail has every spooled change, without waiting for this member's turn.
     pub(crate) fn upload_rest(&mut self) -> Result<(), BackupError> {
-        let context = Arc::clone(&self.context);
-        let is_due = |order: &SegmentOrder| context.spool.lock().last_change().get() > order.after.index;
-        while let Some(order) = context.handle.tail.last_order().filter(is_due) {
+        while let Some(order) = self.context.handle.tail.last_order() {
+            let last_change = self.context.spool.lock().last_change();
+            if last_change.get() <= order.after.index {
+                break;
+            }
+
             let outcome = self.upload(order)?;
             if !matches!(outcome, SegmentOutcome::Uploaded { .. }) {
-                return Err(BackupError::new("it lacks earlier writes, or its target is not ready"));
+                return Err(BackupError::new(
+                    "the backup target is not ready, or this member does not have all writes since the last upload",
+                ));
             }
-            context.handle.tail.record(order, outcome, None);
+            self.context.handle.tail.record(order, outcome, None);
         }
         Ok(())
     }
 
+    /// Polls until the stop channel closes. There is no pause while a backlog is uploaded.
     fn run(mut self, stop: &Receiver<()>) {
         let mut pause = POLL_INTERVAL;
         while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
@@ -82,66 +99,85 @@ impl Uploader {
         }
     }
 
-    /// Uploads a piece, if one is due. Returns whether more entries wait.
+    /// Uploads a tail segment, if one is due. Returns true if more entries wait.
     pub(crate) fn poll(&mut self) -> bool {
         let tail = self.context.handle.tail.clone();
         let Some(order) = tail.order() else { return false };
+
         match self.upload(order) {
             Ok(outcome) => {
                 tail.record(order, outcome, None);
                 let SegmentOutcome::Uploaded { is_cut, .. } = outcome else { return false };
+
                 metrics::get().backups().tail_segments.increment(1);
-                if std::mem::take(&mut self.has_failed) {
+                if self.has_failed {
                     info!("uploads of the backup tail have resumed");
                 }
+                self.has_failed = false;
                 is_cut
             }
             Err(failure) => {
                 metrics::get().backups().tail_failures.increment(1);
-                if !std::mem::replace(&mut self.has_failed, true) {
-                    warn!("the backup tail can't be uploaded", reason = failure.to_string());
+                if !self.has_failed {
+                    warn!(
+                        "the backup tail can't be uploaded, so the newest writes are not backed up; retrying",
+                        reason = failure.to_string()
+                    );
                 }
-                let text = format!("a piece can't be uploaded: {failure}");
+                self.has_failed = true;
+
+                let text = format!("the newest writes can't be uploaded to the backup target: {failure}");
                 tail.record(order, SegmentOutcome::Failed { retry_ms: failure.retry_ms() }, Some(text));
                 false
             }
         }
     }
 
+    /// Uploads one tail segment, with the spooled entries after `order.after`. Fails if the target can't be written, or
+    /// if the tail in the target comes from another Raft log.
     fn upload(&mut self, order: SegmentOrder) -> Result<SegmentOutcome, BackupError> {
-        // The `backup` thread reports a plugin that can't be called. It also lists a new target before pieces go there.
-        let chosen = self.context.env.target().ready().filter(|chosen| chosen.settings == order.anchor.settings);
-        let Some(mut chosen) = chosen else { return Ok(SegmentOutcome::Unable) };
-        // Pieces below the mount point of a missing disk would keep the other members from taking over.
-        let newest = order.anchor.newest.to_string();
-        if let Some(dir) =
-            chosen.dir.as_ref().map(BackupDir::name).filter(|dir| !DirectoryTarget::new(dir).was_completed(&newest))
-        {
-            return Err(BackupError::new(format!("{} lacks backup {newest}: mount its disk", dir.display())));
+        // The `backup` thread reports a plugin that can't be called.
+        let Some(mut chosen) = self.context.env.target().ready() else { return Ok(SegmentOutcome::Unable) };
+        // The `backup` thread must list a new target before tail segments go there.
+        if chosen.settings != order.anchor.settings {
+            return Ok(SegmentOutcome::Unable);
         }
+        if let Some(dir) = &chosen.dir {
+            check_is_mounted(dir, &order.anchor.newest.to_string())?;
+        }
+
         let after = Index::new(order.after.index);
-        let (view, is_behind_gap, own_checksum) = {
-            let spool = self.context.spool.lock();
-            let is_behind_gap = spool.seen_through() > after && !spool.has_all_after(after);
-            (spool.view_run_after(after), is_behind_gap, spool.checksum_at(after).filter(|_| !order.follows_own))
+        let spool = self.context.spool.lock();
+        let has_gap = spool.seen_through() > after && !spool.has_all_after(after);
+        let view = spool.view_run_after(after);
+        // The end of this member's own tail segment needs no comparison.
+        let checksum_location = if order.follows_own { None } else { spool.checksum_at(after) };
+        drop(spool);
+
+        let Some(slice) = view.slice(&mut self.bookmark, SEGMENT_BYTES).map_err(unreadable_spool)? else {
+            // After a gap, another member takes over, or else a full backup follows.
+            return Ok(if has_gap { SegmentOutcome::Unable } else { SegmentOutcome::Empty });
         };
-        let Some(slice) = view.slice(&mut self.bookmark, SEGMENT_BYTES).map_err(unreadable)? else {
-            // Another member takes over, or else a full backup follows.
-            return Ok(if is_behind_gap { SegmentOutcome::Unable } else { SegmentOutcome::Empty });
-        };
-        let own = LogPoint { checksum: own_checksum.and_then(|at| at.read()), ..order.after };
-        if own.contradicts(order.after) {
-            return Err(BackupError::new("the target has writes of another cluster with the same id"));
+
+        // The tail in the target must end with the same entry that this member has at that index.
+        let own_point = LogPoint { checksum: checksum_location.and_then(ChecksumAt::read), ..order.after };
+        if own_point.contradicts(order.after) {
+            return Err(BackupError::new(
+                "the backup target has writes of another cluster with the same id: give each cluster its own target",
+            ));
         }
-        let after = LogPoint { checksum: order.after.checksum.or(own.checksum), ..order.after };
+
+        let start = LogPoint { checksum: order.after.checksum.or(own_point.checksum), ..order.after };
         let end = LogPoint { index: slice.last.through.get(), checksum: Some(slice.checksum) };
-        self.write(&mut *chosen.target, Segment::format(order.anchor.branch, after, end), &slice)?;
+        self.write_segment(&mut *chosen.target, Segment::format(order.anchor.branch, start, end), &slice)?;
         Ok(SegmentOutcome::Uploaded { end, is_cut: slice.is_cut })
     }
 
-    fn write(&self, target: &mut dyn Target, format: String, slice: &SpoolSlice) -> Result<(), BackupError> {
+    /// Writes the blocks of `slice` to the target, as a tail segment with a new id.
+    fn write_segment(&self, target: &mut dyn Target, format: String, slice: &SpoolSlice) -> Result<(), BackupError> {
         let Context { settings, env, .. } = &*self.context;
-        let (cluster, revision) = (settings.cluster_id.0, slice.last.revision);
+        let cluster = settings.cluster_id.0;
+        let revision = slice.last.revision;
         let taken_ms = slice.last.at_ms.min(self.context.unix_ms());
         let meta = ObjectMeta {
             id: SegmentId { taken_ms, revision, nonce: lower_half(env.random()) }.to_string(),
@@ -152,10 +188,25 @@ impl Uploader {
             size_hint_bytes: slice.bytes(),
             format,
         };
-        BackupWriter::new(target, cluster, &settings.recipients, &|| true).segment(meta, slice).map(drop)
+
+        let never_cancel = || true;
+        BackupWriter::new(target, cluster, &settings.recipients, &never_cancel).segment(meta, slice)?;
+        Ok(())
     }
 }
 
-fn unreadable(error: io::Error) -> BackupError {
+/// Fails if the backup directory does not have the backup `newest_id`, as when its disk is not mounted. Tail segments
+/// in an empty mount point would keep the other members from taking over.
+fn check_is_mounted(dir: &BackupDir, newest_id: &str) -> Result<(), BackupError> {
+    let path = dir.name();
+    if DirectoryTarget::new(path).was_completed(newest_id) {
+        return Ok(());
+    }
+
+    let path = path.display();
+    Err(BackupError::new(format!("the newest backup {newest_id} is missing from {path}: mount its disk")))
+}
+
+fn unreadable_spool(error: io::Error) -> BackupError {
     BackupError::new(format!("the changes that were collected for backups can't be read: {error}"))
 }

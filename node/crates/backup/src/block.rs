@@ -5,6 +5,8 @@
 //! entry    length u32 | crc u32 | index u64 | content
 //! ```
 //!
+//! A *frame* is a length, a checksum and the bytes that follow. Blocks and entries are both frames.
+//!
 //! All numbers are little-endian. A length counts the bytes after its checksum. The checksum covers the length too, so
 //! a flipped bit in a length is detected. A block holds the applied entries in the range (`after`, `through`], the
 //! store's revision at `through`, and the Unix time in milliseconds.
@@ -17,18 +19,22 @@ use kuorum_wal::Index;
 
 /// The size of an empty block, without its length and checksum.
 const HEADER_BYTES: usize = 32;
-/// Length and checksum of a block or an entry.
+/// The size of an entry's index.
+const INDEX_BYTES: usize = 8;
+/// The size of the length and the checksum that begin a frame.
 pub(crate) const FRAME_BYTES: usize = 8;
 /// The revision of a block that ends within a run of entries read from the WAL. Only the run's last block has the real
 /// one.
 pub(crate) const UNKNOWN_REVISION: Revision = Revision(0);
 
+/// The applied Raft entries in the range (`after`, `through`]. Entries that a restore does not need are left out.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Block {
     /// The entry before this block.
     pub after: Index,
     /// The last index that this block covers.
     pub through: Index,
+    /// The store's revision at `through`, or 0 if that is unknown.
     pub revision: Revision,
     /// The time at which the last entry was known to be applied.
     pub at_ms: u64,
@@ -51,27 +57,38 @@ impl BlockHead {
     pub(crate) fn read_and_skip(from: &mut BufReader<impl Read + Seek>) -> io::Result<Self> {
         let mut head = [0; FRAME_BYTES + HEADER_BYTES];
         from.read_exact(&mut head)?;
-        let mut rest = &head[..];
-        let (length, _crc, _after) = (rest.get_u32_le(), rest.get_u32_le(), rest.get_u64_le());
+
+        let mut fields = &head[..];
+        let length = fields.get_u32_le();
+        let _crc = fields.get_u32_le();
+        let _after = fields.get_u64_le();
+        let through = Index::new(fields.get_u64_le());
+        let revision = Revision(fields.get_i64_le());
+        let at_ms = fields.get_u64_le();
+
         let entries_bytes = u64::from(length).checked_sub(HEADER_BYTES as u64).ok_or_else(corrupt)?;
         from.seek_relative(entries_bytes.cast_signed())?;
-        let (through, revision) = (Index::new(rest.get_u64_le()), Revision(rest.get_i64_le()));
-        Ok(Self { bytes: head.len() as u64 + entries_bytes, through, revision, at_ms: rest.get_u64_le() })
+        Ok(Self { bytes: head.len() as u64 + entries_bytes, through, revision, at_ms })
     }
 
+    /// Returns true if the block has at least one entry.
     pub(crate) fn has_entries(self) -> bool {
         self.bytes > (FRAME_BYTES + HEADER_BYTES) as u64
     }
 }
 
 impl Block {
+    /// Returns the block in its stored format, with all checksums.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let content: usize = self.entries.iter().map(|(_, data)| FRAME_BYTES + 8 + data.len()).sum();
-        let mut out = Vec::with_capacity(FRAME_BYTES + HEADER_BYTES + content);
+        let entries_bytes: usize = self.entries.iter().map(|(_, data)| FRAME_BYTES + INDEX_BYTES + data.len()).sum();
+        let mut out = Vec::with_capacity(FRAME_BYTES + HEADER_BYTES + entries_bytes);
+
+        // Each frame begins with zeros, which `finish_frame` replaces with the length and the checksum.
         out.extend_from_slice(&[0; FRAME_BYTES]);
         for number in [self.after.get(), self.through.get(), self.revision.0.cast_unsigned(), self.at_ms] {
             out.extend_from_slice(&number.to_le_bytes());
         }
+
         for (index, data) in &self.entries {
             let start = out.len();
             out.extend_from_slice(&[0; FRAME_BYTES]);
@@ -79,11 +96,12 @@ impl Block {
             out.extend_from_slice(data);
             finish_frame(&mut out[start..]);
         }
+
         finish_frame(&mut out);
         out
     }
 
-    /// Reads the bytes of the next block. `None` at the zero length that follows the last block.
+    /// Reads the next frame, and verifies its checksum. Returns `None` at the zero length that follows the last block.
     ///
     /// # Errors
     /// `InvalidData` for a corrupt block, `UnexpectedEof` for a truncated one.
@@ -93,55 +111,74 @@ impl Block {
         if length == [0; 4] {
             return Ok(None);
         }
-        let mut bytes = length.to_vec();
-        let rest = 4 + u64::from(u32::from_le_bytes(length));
-        // Allocate as bytes arrive, since the length may be corrupt.
-        if from.take(rest).read_to_end(&mut bytes)? as u64 != rest {
+
+        // The checksum and the content follow. Memory is allocated as they arrive, because the length may be corrupt.
+        let expected_bytes = 4 + u64::from(u32::from_le_bytes(length));
+        let mut frame = length.to_vec();
+        let read_bytes = from.take(expected_bytes).read_to_end(&mut frame)?;
+        if read_bytes as u64 != expected_bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if is_intact(&bytes) { Ok(Some(bytes)) } else { Err(corrupt()) }
+
+        if is_intact(&frame) { Ok(Some(frame)) } else { Err(corrupt()) }
     }
 
-    /// Decodes a block that [`Block::read_bytes`] returned.
+    /// Decodes a block that [`Block::read_bytes`] returned. Fails if an entry is corrupt, out of order, or outside the
+    /// block's range.
     pub(crate) fn decode(bytes: Vec<u8>) -> io::Result<Self> {
         let mut rest = Bytes::from(bytes);
         if rest.len() < FRAME_BYTES + HEADER_BYTES {
             return Err(corrupt());
         }
+
         rest.advance(FRAME_BYTES);
-        let (after, through) = (Index::new(rest.get_u64_le()), Index::new(rest.get_u64_le()));
-        let (revision, at_ms) = (Revision(rest.get_i64_le()), rest.get_u64_le());
-        let (mut entries, mut last) = (Vec::new(), after);
-        while let Some(length) = rest.first_chunk::<4>().map(|length| u32::from_le_bytes(*length) as usize) {
-            if length < 8 || rest.len() < FRAME_BYTES + length {
-                return Err(corrupt());
-            }
-            let mut entry = rest.split_to(FRAME_BYTES + length);
-            if !is_intact(&entry) {
-                return Err(corrupt());
-            }
-            entry.advance(FRAME_BYTES);
-            let index = Index::new(entry.get_u64_le());
-            if index <= last || index > through {
-                return Err(corrupt());
-            }
-            last = index;
-            entries.push((index, entry));
+        let after = Index::new(rest.get_u64_le());
+        let through = Index::new(rest.get_u64_le());
+        let revision = Revision(rest.get_i64_le());
+        let at_ms = rest.get_u64_le();
+        if after > through {
+            return Err(corrupt());
         }
-        if rest.is_empty() && after <= through {
-            Ok(Self { after, through, revision, at_ms, entries })
-        } else {
-            Err(corrupt())
+
+        let mut entries = Vec::new();
+        let mut previous = after;
+        while !rest.is_empty() {
+            let (index, data) = take_entry(&mut rest)?;
+            if index <= previous || index > through {
+                return Err(corrupt());
+            }
+            previous = index;
+            entries.push((index, data));
         }
+        Ok(Self { after, through, revision, at_ms, entries })
     }
 }
 
-/// The checksum of an entry, see [`crate::spool::SpoolEnd::tail`].
+/// Takes the first entry off the front of `rest`, and returns its index and payload. Fails if the entry is truncated or
+/// corrupt.
+fn take_entry(rest: &mut Bytes) -> io::Result<(Index, Bytes)> {
+    let length = rest.first_chunk::<4>().ok_or_else(corrupt)?;
+    let length = u32::from_le_bytes(*length) as usize;
+    if length < INDEX_BYTES || rest.len() < FRAME_BYTES + length {
+        return Err(corrupt());
+    }
+
+    let mut entry = rest.split_to(FRAME_BYTES + length);
+    if !is_intact(&entry) {
+        return Err(corrupt());
+    }
+
+    entry.advance(FRAME_BYTES);
+    let index = Index::new(entry.get_u64_le());
+    Ok((index, entry))
+}
+
+/// Returns the checksum of an entry's index and payload, see [`crate::spool::SpoolEnd::tail`].
 pub(crate) fn checksum((index, data): &(Index, Bytes)) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&index.get().to_le_bytes()), data)
 }
 
-/// Makes a frame of these parts.
+/// Returns a frame whose content is these parts, one after the other.
 pub(crate) fn frame(parts: &[&[u8]]) -> Vec<u8> {
     let mut frame = [&[0; FRAME_BYTES][..], &parts.concat()].concat();
     finish_frame(&mut frame);
@@ -156,14 +193,17 @@ fn finish_frame(frame: &mut [u8]) {
     frame[4..FRAME_BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// Returns true if the checksum in a frame matches its length and content.
 fn is_intact(frame: &[u8]) -> bool {
     frame.len() >= FRAME_BYTES && crc_of(frame).to_le_bytes() == frame[4..FRAME_BYTES]
 }
 
+/// Computes the checksum of a frame. It covers all bytes except the checksum field.
 fn crc_of(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..4]), &frame[FRAME_BYTES..])
 }
 
+/// Returns the error for corrupt data. Its kind is `InvalidData`.
 pub(crate) fn corrupt() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "checksum mismatch: the data is corrupt")
 }

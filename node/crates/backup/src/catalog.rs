@@ -1,7 +1,9 @@
-//! The rules of the catalog: which backups should exist, and which schedule may delete them. Nothing here does I/O.
+//! The rules of the catalog: which backups should exist, and which retention rule may delete them. Nothing here does
+//! I/O.
 //!
-//! The catalog has one entry for each chain. A chain is *lost* while its last backup can't be restored. Retention
-//! shortens an entry before it deletes anything, so no member takes a deletion for a loss.
+//! A chain is a full backup and the increments that build on it. The catalog has one entry for each chain. A chain is
+//! *lost* while its last backup can't be restored. Retention shortens (*trims*) an entry before it deletes anything, so
+//! no member mistakes a deletion for a loss.
 //!
 //! An entry also names the rules that have kept its chain. A backup that the present rule would delete and an earlier
 //! one may not is *held*, until an operator agrees.
@@ -11,98 +13,149 @@ use std::collections::{BTreeMap, BTreeSet};
 use kuorum_proto::kuorum::v1::CatalogChain;
 use kuorum_state::policy::backup::{ExistingBackup, deletable, newest_full};
 
-/// The chains of one target, at about 100 bytes each in a Raft entry. Further ones are not deleted until they have an
-/// entry.
+/// The most chains in the catalog of one target. Each takes about 100 bytes in a Raft entry. Further chains are not
+/// deleted until they have an entry.
 const CHAINS_MAX: usize = 4_096;
-/// Values of `CatalogChain::schedule` that are no digest.
+/// The value of `CatalogChain::schedule` if no schedule plugin has kept the chain.
 pub(crate) const NO_SCHEDULE: u64 = 0;
+/// The value of `CatalogChain::schedule` if different schedule plugins have kept the chain.
 const SEVERAL_SCHEDULES: u64 = 1;
 
 /// The rule by which backups are deleted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
-    Native {
-        keep_ms: u64,
-    },
-    /// The digest of a schedule's component and configuration.
+    /// The built-in rule, which keeps backups for a fixed time.
+    Native { keep_ms: u64 },
+    /// A schedule plugin, identified by the digest of its component and configuration.
     Plugin(u64),
 }
 
 impl Rule {
-    /// Records that this rule has kept a chain.
+    /// Records in a catalog entry that this rule has kept the chain.
     pub(crate) fn stamp(self, chain: &mut CatalogChain) {
         match self {
-            Self::Native { keep_ms } if chain.schedule == NO_SCHEDULE => chain.keep_ms = chain.keep_ms.max(keep_ms),
-            Self::Native { .. } => {}
+            Self::Native { keep_ms } => {
+                if chain.schedule == NO_SCHEDULE {
+                    chain.keep_ms = chain.keep_ms.max(keep_ms);
+                }
+            }
             Self::Plugin(digest) => chain.schedule = if self.owns(chain) { digest } else { SEVERAL_SCHEDULES },
         }
     }
 
+    /// Returns true if no schedule plugin other than this rule has kept the chain.
     fn owns(self, chain: &CatalogChain) -> bool {
         chain.schedule == NO_SCHEDULE || self == Self::Plugin(chain.schedule)
     }
+
+    /// Returns true if this rule may delete a backup of the chain at `time_ms`, without an operator's consent.
+    fn may_delete(self, chain: &CatalogChain, backup: &ExistingBackup, time_ms: u64) -> bool {
+        // The longest retention time that ever applied to the chain still counts.
+        let has_expired = chain.keep_ms == 0 || backup.taken_ms.saturating_add(chain.keep_ms) < time_ms;
+        self.owns(chain) && has_expired
+    }
 }
 
-/// The backups of a listing that can be restored.
+/// The backups of a listing that can be restored: those whose bases are all listed.
 #[derive(Default)]
 pub(crate) struct Restorable<'a> {
-    /// Each backup's full backup, and the length of the chain up to it.
-    places: BTreeMap<&'a str, (&'a str, u32)>,
-    /// Each full backup's last backup, and the same length.
-    ends: BTreeMap<&'a str, (&'a str, u32)>,
+    /// The position of each backup in its chain, by the backup's id.
+    positions: BTreeMap<&'a str, ChainPosition<'a>>,
+    /// The end of each chain, by the id of its full backup.
+    ends: BTreeMap<&'a str, ChainEnd<'a>>,
+}
+
+#[derive(Clone, Copy)]
+struct ChainPosition<'a> {
+    /// The id of the chain's full backup.
+    full: &'a str,
+    /// The number of backups from the full backup up to this one.
+    length: u32,
+}
+
+/// The last restorable backup of a chain. The default stands for a chain that has none.
+#[derive(Clone, Copy, Default)]
+struct ChainEnd<'a> {
+    last: &'a str,
+    /// The number of backups from the full backup up to the last one.
+    length: u32,
 }
 
 impl<'a> Restorable<'a> {
-    /// Indexes backups that are sorted by id.
+    /// Finds the restorable ones among `backups`. They must be sorted by id, so that each comes after its base.
     pub(crate) fn of(backups: impl IntoIterator<Item = &'a ExistingBackup>) -> Self {
         let mut restorable = Self::default();
         for ExistingBackup { id, base, .. } in backups {
-            let before = base.as_deref().map_or(Some((id.as_str(), 0)), |base| restorable.places.get(base).copied());
-            let Some((full, length)) = before else { continue };
-            restorable.places.insert(id, (full, length + 1));
-            restorable.ends.insert(full, (id, length + 1));
+            let position = match base {
+                None => ChainPosition { full: id, length: 1 },
+                Some(base) => {
+                    // An increment can't be restored without its base.
+                    let Some(base) = restorable.positions.get(base.as_str()) else { continue };
+                    ChainPosition { full: base.full, length: base.length + 1 }
+                }
+            };
+            restorable.positions.insert(id, position);
+            restorable.ends.insert(position.full, ChainEnd { last: id, length: position.length });
         }
         restorable
     }
 
+    /// Returns true if the backup with this id can be restored.
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.places.contains_key(id)
+        self.positions.contains_key(id)
     }
 
+    /// Returns the id of the full backup that a backup builds on. Returns `None` if the backup can't be restored.
     pub(crate) fn full_of(&self, id: &str) -> Option<&'a str> {
-        Some(self.places.get(id)?.0)
+        Some(self.positions.get(id)?.full)
     }
 
-    /// The number of a chain's backups that should be restorable, and are not.
+    /// Returns the number of a chain's backups that the catalog expects, but that can't be restored.
     pub(crate) fn lost(&self, chain: &CatalogChain) -> u32 {
-        let is_whole = chain.length == 0 || self.has(&chain.last);
-        if is_whole { 0 } else { chain.length.saturating_sub(self.end(chain).1).max(1) }
+        let is_complete = chain.length == 0 || self.has(&chain.last);
+        if is_complete {
+            return 0;
+        }
+
+        // At least the last backup is lost, however many others there are.
+        let restorable_length = self.end(chain).length;
+        chain.length.saturating_sub(restorable_length).max(1)
     }
 
-    /// Makes an entry say what there is.
+    /// Sets the end of a catalog entry to the chain's last restorable backup.
     pub(crate) fn adopt(&self, chain: &mut CatalogChain) {
-        let (last, length) = self.end(chain);
-        (chain.last, chain.length) = (last.to_owned(), length);
+        let end = self.end(chain);
+        end.last.clone_into(&mut chain.last);
+        chain.length = end.length;
     }
 
-    fn end(&self, chain: &CatalogChain) -> (&'a str, u32) {
+    fn end(&self, chain: &CatalogChain) -> ChainEnd<'a> {
         self.ends.get(chain.full.as_str()).copied().unwrap_or_default()
     }
 
-    /// Adds the new backups of this member's branch, and drops the chains that retention has deleted.
+    /// Updates the catalog from the listing: adds new backups, and drops the chains that retention has deleted. `own`
+    /// are the backups of this member's branch. The entries of lost chains stay as they are.
     pub(crate) fn update(&self, chains: &mut Vec<CatalogChain>, own: &[ExistingBackup]) {
-        let newest = newest_full(own).map(|full| full.id.as_str());
-        let fulls = own.iter().filter(|backup| backup.base.is_none());
-        chains.extend(fulls.map(|full| CatalogChain { full: full.id.clone(), ..CatalogChain::default() }));
-        // The sort is stable, so the known entries stay.
+        // Give each full backup an entry. The sort is stable, so an existing entry wins over its new duplicate.
+        for full in own.iter().filter(|backup| backup.base.is_none()) {
+            chains.push(CatalogChain { full: full.id.clone(), ..CatalogChain::default() });
+        }
         chains.sort_by(|one, other| one.full.cmp(&other.full));
         chains.dedup_by(|later, earlier| later.full == earlier.full);
-        for chain in chains.iter_mut().filter(|chain| self.lost(chain) == 0) {
-            if !chain.is_trimmed || Some(chain.full.as_str()) == newest {
+
+        // A trimmed chain must not take back the backups that are being deleted. Only the newest chain still grows.
+        let newest_id = newest_full(own).map(|full| full.id.as_str());
+        for chain in chains.iter_mut() {
+            let may_grow = !chain.is_trimmed || Some(chain.full.as_str()) == newest_id;
+            if may_grow && self.lost(chain) == 0 {
                 self.adopt(chain);
             }
         }
+
+        // An entry that was trimmed to nothing stays until its full backup is gone.
         chains.retain(|chain| chain.length > 0 || self.ends.contains_key(chain.full.as_str()));
+
+        // A full catalog keeps the oldest chains and the newest one.
         if chains.len() > CHAINS_MAX {
             chains.drain(CHAINS_MAX - 1..chains.len() - 1);
         }
@@ -112,12 +165,15 @@ impl<'a> Restorable<'a> {
 /// The outcome of a plan's deletions.
 #[derive(Default, PartialEq, Debug)]
 pub(crate) struct Deletions {
-    /// In the order of deletion.
+    /// The backups to delete, in the order of deletion.
     pub(crate) ids: Vec<String>,
+    /// The number of further backups that would be deleted with an operator's consent.
     pub(crate) held: u32,
 }
 
-/// Decides which of the requested backups a rule may delete at this time of the retention clock.
+/// Decides which of the `requested` backups a rule may delete. `time_ms` is the time on the retention clock.
+///
+/// A backup stays if its chain is lost or has no catalog entry. It is held if an earlier rule may still keep it.
 pub(crate) fn deletions(
     chains: &[CatalogChain],
     backups: &[ExistingBackup],
@@ -129,34 +185,53 @@ pub(crate) fn deletions(
     if due.is_empty() {
         return Deletions::default();
     }
+
     let restorable = Restorable::of(backups);
-    let entries: BTreeMap<&str, &CatalogChain> = chains.iter().map(|chain| (chain.full.as_str(), chain)).collect();
-    // The remains of a lost chain are of use again if its missing part comes back.
-    let lost: Vec<&CatalogChain> = chains.iter().filter(|chain| restorable.lost(chain) > 0).collect();
-    let (mut allowed, mut with_consent) = (Vec::new(), Vec::new());
+    let chains_by_full: BTreeMap<&str, &CatalogChain> =
+        chains.iter().map(|chain| (chain.full.as_str(), chain)).collect();
+    let lost_chains: Vec<&CatalogChain> = chains.iter().filter(|chain| restorable.lost(chain) > 0).collect();
+
+    let mut allowed = Vec::new();
+    let mut allowed_with_consent = Vec::new();
     for backup in backups.iter().filter(|backup| due.contains(&backup.id)) {
-        let is_allowed = match restorable.places.get(backup.id.as_str()).map(|(full, _)| entries.get(full)) {
-            Some(Some(chain)) if restorable.lost(chain) == 0 => {
-                rule.owns(chain) && (chain.keep_ms == 0 || backup.taken_ms.saturating_add(chain.keep_ms) < time_ms)
+        let is_allowed = if let Some(full) = restorable.full_of(&backup.id) {
+            let Some(chain) = chains_by_full.get(full) else { continue };
+            if restorable.lost(chain) > 0 {
+                continue;
             }
-            None if !lost.iter().any(|chain| (&chain.full..=&chain.last).contains(&&backup.id)) => true,
-            Some(_) | None => continue,
+            rule.may_delete(chain, backup, time_ms)
+        } else {
+            // The remains of a lost chain are useful again if its missing part comes back.
+            let is_in_lost_chain = lost_chains.iter().any(|chain| chain.full <= backup.id && backup.id <= chain.last);
+            if is_in_lost_chain {
+                continue;
+            }
+            true
         };
-        allowed.extend(is_allowed.then(|| backup.id.clone()));
-        with_consent.push(backup.id.clone());
+
+        if is_allowed {
+            allowed.push(backup.id.clone());
+        }
+        allowed_with_consent.push(backup.id.clone());
     }
+
+    // A backup that stays also keeps its bases.
     let ids = deletable(backups, &allowed);
-    let held = deletable(backups, &with_consent).len() - ids.len();
+    let held = deletable(backups, &allowed_with_consent).len() - ids.len();
     Deletions { ids, held: u32::try_from(held).unwrap_or(u32::MAX) }
 }
 
-/// Takes backups out of the catalog, before they are deleted.
+/// Takes the backups `ids` out of the catalog, before they are deleted. Each affected chain then ends with its last
+/// backup that stays.
 pub(crate) fn trim(chains: &mut [CatalogChain], backups: &[ExistingBackup], ids: &[String]) {
-    let ids: BTreeSet<&String> = ids.iter().collect();
-    let staying = Restorable::of(backups.iter().filter(|backup| !ids.contains(&backup.id)));
-    for chain in chains.iter_mut().filter(|chain| ids.contains(&chain.last)) {
-        staying.adopt(chain);
-        chain.is_trimmed = true;
+    let deleted: BTreeSet<&String> = ids.iter().collect();
+    let staying = Restorable::of(backups.iter().filter(|backup| !deleted.contains(&backup.id)));
+
+    for chain in chains {
+        if deleted.contains(&chain.last) {
+            staying.adopt(chain);
+            chain.is_trimmed = true;
+        }
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) struct EncryptedUpload<'a> {
 }
 
 impl<'a> EncryptedUpload<'a> {
-    /// Returns the file key too.
+    /// Wraps an upload, so that its content is encrypted to these age recipients. Also returns the new file key.
     pub(crate) fn new(upload: Box<dyn Upload + 'a>, recipients: &[Recipient]) -> (Self, FileKey) {
         let (encryptor, key) = Encryptor::new(recipients);
         (EncryptedUpload { upload, encryptor, hash: Sha256::default() }, key)
@@ -27,16 +27,23 @@ impl<'a> EncryptedUpload<'a> {
 
 impl Upload for EncryptedUpload<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        // The encryptor holds bytes back until it has a whole chunk.
         let ciphertext = self.encryptor.update(chunk);
+        if ciphertext.is_empty() {
+            return Ok(());
+        }
+
         self.hash.update(&ciphertext);
-        if ciphertext.is_empty() { Ok(()) } else { self.upload.write(&ciphertext) }
+        self.upload.write(&ciphertext)
     }
 
-    fn finish(self: Box<Self>, _: [u8; 32]) -> Result<UploadReceipt, TargetError> {
+    /// Writes the last encrypted chunk, and completes the upload with the SHA-256 of the ciphertext.
+    fn finish(self: Box<Self>, _plaintext_hash: [u8; 32]) -> Result<UploadReceipt, TargetError> {
         let EncryptedUpload { mut upload, encryptor, mut hash } = *self;
-        let last = encryptor.finish();
-        hash.update(&last);
-        if let Err(error) = upload.write(&last) {
+        let last_chunk = encryptor.finish();
+        hash.update(&last_chunk);
+
+        if let Err(error) = upload.write(&last_chunk) {
             upload.abort();
             return Err(error);
         }

@@ -31,6 +31,7 @@ const MAGIC: &[u8; 8] = b"KUORUMI1";
 /// The size of the header, without its length and checksum.
 const HEADER_BYTES: usize = 28;
 
+/// The fields of an increment that precede its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IncrementHeader {
     pub(crate) cluster: u64,
@@ -46,27 +47,35 @@ pub struct MemberHash {
     pub hash: u32,
 }
 
-/// Writes everything before the blocks.
+/// Writes the beginning of an increment: the magic number and the header.
 pub(crate) fn write_header(out: &mut UploadWriter<'_>, header: IncrementHeader) -> io::Result<()> {
-    let none = MemberHash { revision: Revision(0), compacted: Revision(-1), hash: 0 };
-    let MemberHash { revision, compacted, hash } = header.member_hash.unwrap_or(none);
-    let (revision, compacted) = (revision.0.to_le_bytes(), compacted.0.to_le_bytes());
+    let no_hash = MemberHash { revision: Revision(0), compacted: Revision(-1), hash: 0 };
+    let MemberHash { revision, compacted, hash } = header.member_hash.unwrap_or(no_hash);
+    let frame = block::frame(&[
+        &header.cluster.to_le_bytes(),
+        &revision.0.to_le_bytes(),
+        &compacted.0.to_le_bytes(),
+        &hash.to_le_bytes(),
+    ]);
+
     out.write_all(MAGIC)?;
-    out.write_all(&block::frame(&[&header.cluster.to_le_bytes(), &revision, &compacted, &hash.to_le_bytes()]))
+    out.write_all(&frame)
 }
 
-/// Writes everything after the blocks.
+/// Writes the end of an increment: a zero length after the last block, and the SHA-256 of the file so far.
 pub(crate) fn write_trailer(out: &mut UploadWriter<'_>) -> io::Result<()> {
     out.write_all(&0_u32.to_le_bytes())?;
     let hash = out.hash();
     out.write_all(&hash)
 }
 
+/// Reads an increment or a tail segment block by block, and verifies its checksums.
 pub(crate) struct IncrementReader<'a> {
     source: HashingReader<'a>,
     pub(crate) header: IncrementHeader,
 }
 
+/// A reader that computes the SHA-256 of the bytes that pass through it.
 struct HashingReader<'a> {
     plaintext: Box<dyn Read + 'a>,
     /// The hash of all that was read.
@@ -82,31 +91,46 @@ impl Read for HashingReader<'_> {
 }
 
 impl<'a> IncrementReader<'a> {
+    /// Reads the magic number and the header of an increment. Fails if they are unknown or corrupt.
     pub(crate) fn open(plaintext: Box<dyn Read + 'a>) -> io::Result<Self> {
         let mut source = HashingReader { plaintext, hash: Sha256::default() };
         let mut magic = [0; MAGIC.len()];
         source.read_exact(&mut magic)?;
         if magic != *MAGIC {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "not an increment that this release can read"));
+            let text = "the file is not an incremental backup that this release can read";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        let frame = Block::read_bytes(&mut source)?.unwrap_or_default();
-        let mut rest =
-            frame.get(block::FRAME_BYTES..).filter(|header| header.len() == HEADER_BYTES).ok_or_else(block::corrupt)?;
-        let cluster = rest.get_u64_le();
-        let (revision, compacted, hash) = (Revision(rest.get_i64_le()), Revision(rest.get_i64_le()), rest.get_u32_le());
-        let member_hash = (revision.0 > 0).then_some(MemberHash { revision, compacted, hash });
+
+        let frame = Block::read_bytes(&mut source)?.ok_or_else(block::corrupt)?;
+        if frame.len() != block::FRAME_BYTES + HEADER_BYTES {
+            return Err(block::corrupt());
+        }
+
+        let mut fields = &frame[block::FRAME_BYTES..];
+        let cluster = fields.get_u64_le();
+        let revision = Revision(fields.get_i64_le());
+        let compacted = Revision(fields.get_i64_le());
+        let hash = fields.get_u32_le();
+        // Revision 0 means that the header has no hash.
+        let member_hash = if revision.0 > 0 { Some(MemberHash { revision, compacted, hash }) } else { None };
         Ok(IncrementReader { source, header: IncrementHeader { cluster, member_hash } })
     }
 
-    /// Returns the next block. `None` after the last one, once the file's SHA-256 is verified.
+    /// Returns the next block. Returns `None` after the last one, once the file's SHA-256 is verified.
     pub(crate) fn next_block(&mut self) -> io::Result<Option<Block>> {
         if let Some(bytes) = Block::read_bytes(&mut self.source)? {
             return Block::decode(bytes).map(Some);
         }
-        let expected: [u8; 32] = self.source.hash.get();
-        let mut found = [0; 32];
-        self.source.read_exact(&mut found)?;
-        if found == expected && self.source.read(&mut [0])? == 0 { Ok(None) } else { Err(block::corrupt()) }
+
+        let computed: [u8; 32] = self.source.hash.get();
+        let mut stored = [0; 32];
+        self.source.read_exact(&mut stored)?;
+        if stored != computed {
+            return Err(block::corrupt());
+        }
+
+        let has_more_bytes = self.source.read(&mut [0])? > 0;
+        if has_more_bytes { Err(block::corrupt()) } else { Ok(None) }
     }
 }
 

@@ -39,7 +39,7 @@ pub struct RestoreInput<'a> {
 /// The initial Raft state and membership of a restored member.
 pub struct InitialRaftState {
     pub identity: MemberIdentity,
-    /// Whether the cluster is new. Its id then depends on the snapshot.
+    /// True if the cluster is new. Its id then depends on the snapshot.
     pub is_new_cluster: bool,
     pub members: Members,
     /// The store's applied index and term.
@@ -51,7 +51,7 @@ pub struct InitialRaftState {
 }
 
 impl InitialRaftState {
-    /// The initial state of a new cluster, whose members come from the flags.
+    /// Returns the initial state of a new cluster, whose members come from the flags.
     pub fn of_new_cluster(config: &Config) -> Self {
         let members = Members::new(members_from_flags(config));
         // One entry for each member, as in the Raft log of a new etcd cluster.
@@ -68,60 +68,77 @@ impl InitialRaftState {
     }
 }
 
-/// Whether the source of a restore is a backup-target plugin: a URL, `builtin:NAME`, or a file with a component.
+/// Returns true if the source of a restore is a backup-target plugin: a URL, `builtin:NAME`, or a WebAssembly file.
 pub fn is_plugin(source: &Path) -> bool {
-    let mut magic = [0; COMPONENT_MAGIC.len()];
-    matches!(Place::parse(source), Ok(Place::Url(_)))
-        || source.as_os_str().as_encoded_bytes().starts_with(b"builtin:")
-        || source.is_file()
-            && File::open(source).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
-            && magic == *COMPONENT_MAGIC
+    let is_url = matches!(Place::parse(source), Ok(Place::Url(_)));
+    let is_builtin = source.as_os_str().as_encoded_bytes().starts_with(b"builtin:");
+    is_url || is_builtin || is_component_file(source)
 }
 
+/// Returns true if `path` is a readable file that begins like a WebAssembly component.
+fn is_component_file(path: &Path) -> bool {
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(mut file) = File::open(path) else { return false };
+
+    let mut magic = [0; COMPONENT_MAGIC.len()];
+    file.read_exact(&mut magic).is_ok() && magic == *COMPONENT_MAGIC
+}
+
+/// Returns the restore point and the cluster that the restore flags ask for.
 pub fn request_of(from: &RestoreConfig, flag_style: FlagStyle) -> RestoreRequest {
     RestoreRequest { point: from.moment.into(), cluster: from.cluster, flag_style }
 }
 
+/// Reads the age identity file that the restore flags name. Without that flag, the result has no keys.
 pub fn keys_of(from: &RestoreConfig, flag_style: FlagStyle) -> Result<DecryptionKeys> {
     let keys = DecryptionKeys::read(from.identity.as_deref())?;
     Ok(keys.named_by(flag_style.flag("identity")))
 }
 
+/// Applies the restore flags to an opened source: whether to leave out the policies, and how many revisions to add.
 pub fn input_of(from: &RestoreConfig, incoming: RestoreSource) -> RestoreInput<'_> {
     let incoming = if from.without_policy { incoming.without_policy() } else { incoming };
     RestoreInput { incoming, name: &from.file, bump_revision: from.bump_revision }
 }
 
-/// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory.
-/// `initial_members` are those of the new cluster, if one is to be made.
+/// Opens what `from` names: a snapshot file, a directory of backups, or a stopped etcd's data directory. Refuses a
+/// plugin. `initial_members` are those of the new cluster, if one is to be made.
 pub fn open_snapshot<'a>(
     from: &'a RestoreConfig,
     initial_members: Option<&InitialMembers>,
     flag_style: FlagStyle,
 ) -> Result<RestoreInput<'a>> {
-    let source = |incoming| input_of(from, incoming);
-    let context = || from.file.display().to_string();
+    let name = from.file.display().to_string();
     if is_plugin(&from.file) {
-        let source = &context();
-        bail!("{source} is a plugin, and no snapshot: `{}` checks its backups", Command::BackupVerify { source });
+        let verify = Command::BackupVerify { source: &name };
+        bail!("{name} is a plugin for a backup target, not a snapshot file: to check its backups, run `{verify}`");
     }
     takeover_layout::check_source(&from.file)?;
-    let (wanted, keys) = (request_of(from, flag_style), keys_of(from, flag_style)?);
-    if is_backups(&from.file) {
-        let reader = BackupReader::new(BackupPlace::Directory(&from.file), keys);
-        return reader.restore(wanted, initial_members).with_context(context).map(source);
-    }
-    if wanted.point != RestorePoint::Newest {
-        bail!("{}: a point in time can be chosen only from a directory of backups", context());
-    }
-    let opened = match from.skip_hash_check {
-        true => RestoreSource::open(&from.file, true, &keys),
-        false => RestoreSource::open_for_restore(&from.file, &keys),
+
+    let request = request_of(from, flag_style);
+    let keys = keys_of(from, flag_style)?;
+    let opened = if is_backups(&from.file) {
+        BackupReader::new(BackupPlace::Directory(&from.file), keys).restore(request, initial_members)
+    } else if request.point != RestorePoint::Newest {
+        let revision_flag = flag_style.flag("revision");
+        let time_flag = flag_style.flag("time");
+        bail!(
+            "{name}: a point in time can be chosen only from a directory of backups: remove {revision_flag} or \
+             {time_flag}"
+        );
+    } else if from.skip_hash_check {
+        RestoreSource::open(&from.file, true, &keys)
+    } else {
+        RestoreSource::open_for_restore(&from.file, &keys)
     };
-    opened.with_context(context).map(source)
+
+    let incoming = opened.context(name)?;
+    Ok(input_of(from, incoming))
 }
 
-/// Whether the source of a restore is a directory of backups, and not the data directory of an etcd.
+/// Returns true if the source of a restore is a directory of backups, and not a file or the data directory of an etcd.
 pub fn is_backups(source: &Path) -> bool {
     source.is_dir() && !source.join("member").exists()
 }
@@ -139,11 +156,13 @@ pub fn open_alone(config: &Config, dir: &Path) -> Result<Store, StorageError> {
     Ok(mvcc::open(storage, floor, options)?.0)
 }
 
+/// Returns the options for a store whose key index is in `member_dir`.
 fn mvcc_options(config: &Config, member_dir: &Path) -> MvccOptions {
     MvccOptions::new(member_dir.join("index"), config.compaction.batch_revisions_max)
 }
 
-/// Builds a store under its temporary name.
+/// Builds a store from `source` in `member_dir`, under the store's temporary name. The store gets the identity, the
+/// members and the applied index of `initial`.
 pub fn make_store(
     config: &Config,
     source: RestoreInput<'_>,
@@ -152,10 +171,12 @@ pub fn make_store(
 ) -> Result<RestoreSummary> {
     let InitialRaftState { identity, is_new_cluster, applied, ref members, .. } = *initial;
     let target = RestoreTarget { identity, is_new_cluster, members, applied, ttl_seconds_min: ttl_seconds_min(config) };
-    let temporary = member_dir.join(STORE_TEMPORARY);
-    // The members of a cluster that goes on must be able to return to older builds.
+
+    // The members of an existing cluster must be able to return to older builds, which can't read value files.
     let has_value_files = is_new_cluster && level_max(config).require(Feature::ValueFiles).is_ok();
     let options = MvccOptions { has_value_files, ..mvcc_options(config, member_dir) };
+
+    let temporary = member_dir.join(STORE_TEMPORARY);
     let restored = source.incoming.restore(&target, source.bump_revision, member_dir, &temporary, options);
     restored.with_context(|| source.name.display().to_string())
 }

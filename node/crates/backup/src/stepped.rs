@@ -34,6 +34,7 @@ pub struct SteppedSpool {
     dir: LocalPath,
 }
 
+/// The backup threads of one simulated member. None of them runs until it is stepped.
 pub struct Threads {
     pub handle: BackupHandle,
     pub backup: BackupThread,
@@ -52,25 +53,27 @@ pub struct CollectThread {
 }
 
 impl SteppedSpool {
+    /// Makes an empty spool on these simulated files.
     pub fn new(files: Arc<dyn LocalFiles>) -> Self {
         let dir = LocalPath { files, path: PathBuf::new() };
         Self { spool: Arc::new(Mutex::new(Spool::new(dir.join(crate::SPOOL_DIR)))), dir }
     }
 
-    /// The last entry that was added or skipped.
+    /// Returns the last entry that was added or skipped.
     pub fn seen_through(&self) -> Index {
         self.spool.lock().seen_through()
     }
 
-    /// Entries that can't be written leave a gap.
+    /// Appends a block to the spool. Entries that can't be written leave a gap.
     pub fn add(&self, block: Block) {
-        let (mut spool, through) = (self.spool.lock(), block.through);
+        let through = block.through;
+        let mut spool = self.spool.lock();
         if spool.add(block).is_err() {
             spool.skip_through(through);
         }
     }
 
-    /// Like [`crate::record_force`].
+    /// Records `--force-new-cluster` in the backup state, as [`crate::record_force`] does on a real disk.
     pub fn record_force(&self, point: ForcePoint) -> io::Result<()> {
         BackupState::read(&self.dir).set_forced(point)
     }
@@ -87,27 +90,31 @@ impl SteppedSpool {
 }
 
 impl BackupThread {
+    /// Runs one round of the `backup` thread.
     pub fn step(&mut self) {
         self.0.poll();
     }
 
+    /// Handles an operator's request, such as `kuorum backup now`.
     pub fn serve(&mut self, request: BackupRequest) {
         self.0.serve(request);
     }
 }
 
 impl TailThread {
+    /// Uploads a tail segment, if one is due.
     pub fn step(&mut self) {
         self.0.poll();
     }
 
-    /// Uploads the last writes, as a member that stops does. Returns whether that has worked.
+    /// Uploads the last writes, as a member does when it stops. Returns true on success.
     pub fn finish(&mut self) -> bool {
         self.0.upload_rest().is_ok()
     }
 }
 
 impl CollectThread {
+    /// Collects the applied entries, and updates the backup lag.
     pub fn step(&mut self) {
         self.context.env.collect();
         self.age.update(&self.context.spool, &self.context.handle.tail);
@@ -118,12 +125,20 @@ impl CollectThread {
 pub fn plaintext(stored: &[u8], keys: &DecryptionKeys) -> io::Result<Vec<u8>> {
     let mut plaintext = Vec::new();
     encryption::plaintext_of(stored, keys)?.read_to_end(&mut plaintext)?;
-    let is_sound = plaintext.split_last_chunk::<32>().is_some_and(|(rest, hash)| Sha256::digest(rest)[..] == *hash);
-    if is_sound { Ok(plaintext) } else { Err(crate::block::corrupt()) }
+
+    let (content, hash) = plaintext.split_last_chunk::<32>().ok_or_else(crate::block::corrupt)?;
+    if Sha256::digest(content)[..] != *hash {
+        return Err(crate::block::corrupt());
+    }
+    Ok(plaintext)
 }
 
-/// The blocks of an increment or a piece.
+/// Decodes the blocks of an increment or a tail segment, and verifies their checksums.
 pub fn blocks(plaintext: &[u8]) -> io::Result<Vec<Block>> {
     let mut increment = IncrementReader::open(Box::new(plaintext))?;
-    std::iter::from_fn(|| increment.next_block().transpose()).collect()
+    let mut blocks = Vec::new();
+    while let Some(block) = increment.next_block()? {
+        blocks.push(block);
+    }
+    Ok(blocks)
 }

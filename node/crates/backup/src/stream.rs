@@ -15,10 +15,12 @@ const READ_BYTES: usize = 1 << 20;
 /// A backup that is being written to a target.
 pub(crate) struct UploadWriter<'a> {
     upload: Box<dyn Upload + 'a>,
+    /// The bytes that are not sent to the target yet.
     chunk: Vec<u8>,
     hash: StreamHash,
     /// Called before each chunk, with the number of bytes written so far. Returns false to cancel the backup.
     on_progress: &'a dyn Fn(u64) -> bool,
+    /// The number of bytes that were sent to the target.
     bytes: u64,
 }
 
@@ -33,46 +35,56 @@ impl<'a> UploadWriter<'a> {
         }
     }
 
-    /// The hash of all that was written.
+    /// Returns the SHA-256 of all bytes that were written so far.
     pub(crate) fn hash(&mut self) -> [u8; 32] {
         self.hash.get()
     }
 
+    /// Sends the buffered bytes, and completes the backup. Aborts the upload if they can't be sent.
     pub(crate) fn finish(mut self) -> io::Result<UploadReceipt> {
         if let Err(error) = self.flush() {
             self.upload.abort();
             return Err(error);
         }
+
         let hash = self.hash();
         self.upload.finish(hash).map_err(io::Error::other)
     }
 
+    /// Cancels the upload. The target removes what it has received, as far as that is possible.
     pub(crate) fn abort(self) {
         self.upload.abort();
     }
 }
 
 impl Write for UploadWriter<'_> {
+    /// Buffers as many bytes as fit into the chunk, and sends the chunk once it is full.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..taken]);
-        self.hash.update(&bytes[..taken]);
+        let free_bytes = CHUNK_BYTES - self.chunk.len();
+        let taken = &bytes[..bytes.len().min(free_bytes)];
+        self.chunk.extend_from_slice(taken);
+        self.hash.update(taken);
+
         if self.chunk.len() == CHUNK_BYTES {
             self.flush()?;
         }
-        Ok(taken)
+        Ok(taken.len())
     }
 
+    /// Sends the buffered chunk to the target. Fails if the progress callback cancels the backup.
     fn flush(&mut self) -> io::Result<()> {
         if self.chunk.is_empty() {
             return Ok(());
         }
-        if !(self.on_progress)(self.bytes) {
+        let may_continue = (self.on_progress)(self.bytes);
+        if !may_continue {
             return Err(io::Error::other("the member is stopping"));
         }
+
         self.upload.write(&self.chunk).map_err(io::Error::other)?;
         self.bytes += self.chunk.len() as u64;
         self.chunk.clear();
+
         throttle::pause_if_due();
         Ok(())
     }
@@ -109,20 +121,25 @@ impl<'a> DownloadReader<'a> {
 }
 
 impl Read for DownloadReader<'_> {
+    /// Returns bytes from the buffered chunk. Downloads the next chunk when that one is used up.
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.offset == self.chunk.len() {
             self.chunk = self.download.read(READ_BYTES).map_err(io::Error::other)?;
             self.offset = 0;
         }
-        let taken = out.len().min(self.chunk.len() - self.offset);
-        out[..taken].copy_from_slice(&self.chunk[self.offset..self.offset + taken]);
-        self.offset += taken;
-        Ok(taken)
+
+        let unread = &self.chunk[self.offset..];
+        let length = out.len().min(unread.len());
+        out[..length].copy_from_slice(&unread[..length]);
+        self.offset += length;
+        Ok(length)
     }
 }
 
-/// Unwraps the target's error from an I/O error.
+/// Returns the target's error that an I/O error wraps. Any other I/O error becomes a transient one.
 pub(crate) fn target_error(error: io::Error) -> TargetError {
-    let transient = |error: io::Error| TargetError::Transient { text: error.to_string(), retry_ms: 0 };
-    error.downcast::<TargetError>().unwrap_or_else(transient)
+    match error.downcast::<TargetError>() {
+        Ok(target_error) => target_error,
+        Err(other) => TargetError::Transient { text: other.to_string(), retry_ms: 0 },
+    }
 }

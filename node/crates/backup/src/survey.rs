@@ -1,14 +1,15 @@
-//! Finds a cluster's own backups in a target: those of any cluster that was founded or restored with the same flags.
+//! Finds a cluster's own backups in a target: those of any cluster that was bootstrapped or restored with the same
+//! flags. A *branch* is the backups of one Raft log.
 //!
-//! A founding with the same flags has the same cluster id. A restore has another, so its full backups name a founder.
-//! Older builds name none, but their verification markers name a member. A restored member has the id that its flags
-//! give it.
+//! A bootstrap with the same flags gives the same cluster id. A restore gives another id, so full backups also name an
+//! initial member. Older builds name none, but their verification markers name a member. A restored member has the id
+//! that its flags give it.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use kuorum_config::{ClusterConfig, Url};
+use kuorum_config::ClusterConfig;
 use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
@@ -23,7 +24,7 @@ const MARKERS_MAX: usize = 64;
 /// The most of a marker that is read. It has about a hundred bytes.
 const MARKER_BYTES_MAX: u64 = 4 << 10;
 
-/// The members that a member's flags would found a cluster with, ordered by name.
+/// The members with which a member's flags would bootstrap a cluster, ordered by name.
 #[derive(Clone, Debug)]
 pub struct InitialMembers(Vec<MemberId>);
 
@@ -37,11 +38,11 @@ pub struct OwnBackups {
     pub branch: u64,
 }
 
-/// The backups that a target has of the cluster that some flags would found.
+/// The backups that a target has of the cluster that some flags would bootstrap.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BackupSurvey {
     Nothing,
-    /// With their [label](Branches::label).
+    /// The target has such backups. The text is their [label](Branches::label).
     Own(OwnBackups, String),
     /// The target can't be listed. A directory that does not exist counts too, since its disk may not be mounted.
     Unreadable(String),
@@ -50,10 +51,12 @@ pub enum BackupSurvey {
 /// The backups that a survey looks for.
 #[derive(Clone, Copy)]
 pub enum Wanted<'a> {
-    /// Those of any cluster that was founded or restored with these founders.
+    /// The backups of any cluster that was bootstrapped or restored with these initial members.
     OfInitialMembers(&'a InitialMembers),
-    /// Those that show that a restore with this result is a leftover of an earlier one. `snapshot_revision` is that of
-    /// its source, unless it restores backups. The id and the revision are those without [extra revisions](bump).
+    /// The backups that show that a planned restore was already done, so that its flags are a leftover.
+    ///
+    /// `cluster` and `revision` are what the restore would give, without [extra revisions](bump). `snapshot_revision`
+    /// is the revision of its snapshot file, or `None` if it restores backups.
     AfterRestore {
         initial_members: &'a InitialMembers,
         cluster: ClusterId,
@@ -62,7 +65,7 @@ pub enum Wanted<'a> {
     },
 }
 
-/// Surveys the directory of `--backup-dir`. Blocks, and needs no running member.
+/// Looks for the wanted backups in the directory of `--backup-dir`. Blocks, and needs no running member.
 pub fn survey_dir(dir: &Path, wanted: Wanted<'_>) -> BackupSurvey {
     match DirectoryTarget::for_reading(dir) {
         Ok(mut target) => survey(&mut target, wanted),
@@ -75,36 +78,58 @@ pub fn list_dir(dir: &Path) -> Result<Vec<ListedObject>, TargetError> {
     DirectoryTarget::for_reading(dir)?.list()
 }
 
-/// Surveys any target. Blocks, and needs no running member.
+/// Looks for the wanted backups in a target. If several branches match, returns the one that most likely has the real
+/// data. Blocks, and needs no running member.
 pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
     let branches = match target.list() {
         Ok(objects) => Branches::of(&objects, None),
         Err(error) => return BackupSurvey::Unreadable(error.to_string()),
     };
-    let own = match wanted {
+
+    let candidates = match wanted {
         Wanted::OfInitialMembers(initial_members) => {
             Verifiers::default().own(target, initial_members, branches.iter().collect())
         }
         Wanted::AfterRestore { initial_members, cluster, revision, snapshot_revision } => {
-            // The snapshot may have been saved again since, or other flags have changed. A cluster that was founded has
-            // had no restore, so this one is what the operator asks for.
-            let last = branches
-                .iter()
-                .filter(|branch| initial_members.are_named_by(branch))
-                .max_by_key(|branch| branch.newest.taken_ms);
-            let is_past_snapshot = |branch: &&Branch| {
-                branch.is_restored() && snapshot_revision.is_some_and(|revision| branch.newest.revision > revision)
-            };
-            let is_past_twin = |branch: &&Branch| {
-                let extra = bump::extra_of(ClusterId(branch.cluster), cluster);
-                extra.is_some_and(|extra| branch.newest.revision > revision.saturating_add_unsigned(extra))
-            };
-            branches.iter().filter(is_past_twin).chain(last.filter(is_past_snapshot)).collect()
+            let mut candidates: Vec<&Branch> =
+                branches.iter().filter(|branch| continues_same_restore(branch, cluster, revision)).collect();
+            if let Some(snapshot_revision) = snapshot_revision
+                && let Some(branch) = restored_branch_past(&branches, initial_members, snapshot_revision)
+            {
+                candidates.push(branch);
+            }
+            candidates
         }
     };
-    branches
-        .likeliest(own)
-        .map_or(BackupSurvey::Nothing, |branch| BackupSurvey::Own(OwnBackups::of(branch), branches.label(branch.id)))
+
+    match branches.likeliest(candidates) {
+        Some(branch) => BackupSurvey::Own(OwnBackups::of(branch), branches.label(branch.id)),
+        None => BackupSurvey::Nothing,
+    }
+}
+
+/// Returns true if a branch comes from the restore that gives this cluster id and revision, and has later writes.
+fn continues_same_restore(branch: &Branch, cluster: ClusterId, revision: i64) -> bool {
+    // The earlier restore may have added revisions, which also changes the cluster id.
+    let Some(extra_revisions) = bump::extra_of(ClusterId(branch.cluster), cluster) else { return false };
+    branch.newest.revision > revision.saturating_add_unsigned(extra_revisions)
+}
+
+/// Returns the newest branch of these initial members, if it began with a restore and is past `snapshot_revision`.
+///
+/// This finds an earlier restore with another cluster id: the snapshot may have been saved again since, or other flags
+/// may have changed.
+fn restored_branch_past<'a>(
+    branches: &'a Branches,
+    initial_members: &InitialMembers,
+    snapshot_revision: i64,
+) -> Option<&'a Branch> {
+    let own = branches.iter().filter(|branch| initial_members.are_named_by(branch));
+    let newest = own.max_by_key(|branch| branch.newest.taken_ms)?;
+
+    // A bootstrapped cluster has had no restore, so the planned restore is not a leftover.
+    let is_past_snapshot = newest.is_restored() && newest.newest.revision > snapshot_revision;
+    if is_past_snapshot { Some(newest) } else { None }
 }
 
 impl From<Vec<MemberId>> for InitialMembers {
@@ -114,29 +139,38 @@ impl From<Vec<MemberId>> for InitialMembers {
 }
 
 impl InitialMembers {
+    /// Computes the ids that the members of `--initial-cluster` get at bootstrap.
     pub fn of(flags: &ClusterConfig) -> Self {
-        let id = |urls: &Vec<Url>| {
-            let texts: Vec<String> = urls.iter().map(|url| url.text().to_owned()).collect();
-            MemberId::at_bootstrap(&texts, &flags.token)
-        };
-        Self(flags.initial.values().map(id).collect())
+        let mut ids = Vec::new();
+        for peer_urls in flags.initial.values() {
+            let texts: Vec<String> = peer_urls.iter().map(|url| url.text().to_owned()).collect();
+            ids.push(MemberId::at_bootstrap(&texts, &flags.token));
+        }
+        Self(ids)
     }
 
+    /// Returns the id of the cluster that these members would bootstrap.
     pub(crate) fn cluster(&self) -> ClusterId {
         ClusterId::of(&self.0)
     }
 
-    /// The founder that full backups name. The first one stays when a StatefulSet is scaled.
+    /// Returns the lower half of the first member's id, which full backups record. The first member stays when a
+    /// StatefulSet is scaled. Returns 0 if there is no member.
     pub(crate) fn first(&self) -> u32 {
         self.0.first().map_or(0, |id| lower_half(id.0))
     }
 
+    /// Returns true if a branch has the cluster id of these members, or records one of them as an initial member.
     pub(crate) fn are_named_by(&self, branch: &Branch) -> bool {
-        branch.cluster == self.cluster().0 || self.0.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
+        if branch.cluster == self.cluster().0 {
+            return true;
+        }
+        self.0.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
     }
 }
 
 impl OwnBackups {
+    /// Describes the newest backup of a branch.
     pub(crate) fn of(branch: &Branch) -> Self {
         Self { revision: branch.newest.revision, taken_ms: branch.newest.taken_ms, branch: branch.id }
     }
@@ -148,38 +182,61 @@ impl OwnBackups {
 pub(crate) struct Verifiers(BTreeMap<u64, Option<MemberId>>);
 
 impl Verifiers {
-    /// Keeps the branches of clusters that were founded or restored with these founders.
+    /// Returns those `branches` whose cluster was bootstrapped or restored with these initial members. May download
+    /// markers from the target.
     pub(crate) fn own<'a>(
         &mut self,
         target: &mut dyn Target,
         initial_members: &InitialMembers,
         mut branches: Vec<&'a Branch>,
     ) -> Vec<&'a Branch> {
+        // Forget the branches that are no longer in the target.
         self.0.retain(|id, _| branches.iter().any(|branch| branch.id == *id));
+
         branches.retain(|branch| {
-            initial_members.are_named_by(branch)
-                || self.verifier(target, branch).is_some_and(|member| initial_members.0.contains(&member))
+            if initial_members.are_named_by(branch) {
+                return true;
+            }
+            self.verifier(target, branch).is_some_and(|member| initial_members.0.contains(&member))
         });
         branches
     }
 
+    /// Returns the member that verified a branch of an older build. Returns `None` if the branch names its initial
+    /// members, has no readable marker, or is beyond the limit [`MARKERS_MAX`].
     fn verifier(&mut self, target: &mut dyn Target, branch: &Branch) -> Option<MemberId> {
-        let marker = branch.marker.as_deref().filter(|_| branch.initial_members.is_empty())?;
-        if !self.0.contains_key(&branch.id) && self.0.len() < MARKERS_MAX {
-            // Its cluster may just have replaced the marker. The next listing names the new one.
-            self.0.insert(branch.id, read_verifier(target, marker).ok()?);
+        if !branch.initial_members.is_empty() {
+            return None;
         }
-        *self.0.get(&branch.id)?
+        let marker = branch.marker.as_deref()?;
+        if let Some(known) = self.0.get(&branch.id) {
+            return *known;
+        }
+        if self.0.len() >= MARKERS_MAX {
+            return None;
+        }
+
+        // A failed download is not remembered. The branch's cluster may just have replaced the marker, and the next
+        // listing names the new one.
+        let member = read_verifier(target, marker).ok()?;
+        self.0.insert(branch.id, member);
+        member
     }
 }
 
-/// The member that a marker names. `None` if the marker is corrupt.
+/// Downloads a verification marker, and returns the member that it names. Returns `None` if the marker is corrupt.
 fn read_verifier(target: &mut dyn Target, marker: &str) -> Result<Option<MemberId>, TargetError> {
-    let mut text = Vec::new();
+    let mut content = Vec::new();
     let mut download = DownloadReader::new(target.open(marker)?).take(MARKER_BYTES_MAX);
-    download.read_to_end(&mut text).map_err(crate::stream::target_error)?;
-    let content: Option<serde_json::Value> = serde_json::from_slice(&text).ok();
-    Ok(content.and_then(|content| u64::from_str_radix(content["member"].as_str()?, 16).ok()).map(MemberId))
+    download.read_to_end(&mut content).map_err(crate::stream::target_error)?;
+    Ok(parse_verifier(&content))
+}
+
+/// Returns the member id in a marker's JSON, or `None` if it has no valid one.
+fn parse_verifier(content: &[u8]) -> Option<MemberId> {
+    let json: serde_json::Value = serde_json::from_slice(content).ok()?;
+    let hex_id = json["member"].as_str()?;
+    u64::from_str_radix(hex_id, 16).ok().map(MemberId)
 }
 
 #[cfg(test)]
@@ -213,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn own_backups_are_those_of_a_founding_or_a_restore_with_the_same_flags() {
+    fn own_backups_are_those_of_a_bootstrap_or_a_restore_with_the_same_flags() {
         let bootstrapped = |rest: &str| format!("{} {rest}", initial_members().cluster());
         assert_eq!(check(&[], "{}"), None);
         assert_eq!(check(&["b 50 +h1+m1+f77+e1"], r#"{"member":"f1"}"#), None, "another cluster shares the place");

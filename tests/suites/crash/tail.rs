@@ -141,7 +141,7 @@ async fn a_missing_disk_gets_no_piece_and_is_no_backup_after_a_restart() {
     fs::rename(&target.dir, target.home.path().join("away")).and_then(|()| fs::create_dir(&target.dir)).unwrap();
     put(&member, "unsaved").await;
     // A listing may come first, and find the loss.
-    let is_noticed = |log: String| log.contains("lacks backup") || log.contains("has lost backups");
+    let is_noticed = |log: String| log.contains("is missing from") || log.contains("has lost backups");
     eventually!(is_noticed(member.log()), "{}", member.log_tail());
     member.kill();
     assert_eq!(pieces(&target).is_empty(), target.list()["tails"] == json!([]), "a piece continues no backup");

@@ -22,7 +22,7 @@ use kuorum_state::policy::backup::{ExistingBackup, chain};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use crate::content_check::TrailingHash;
+use crate::content_check::{Corruption, TrailingHash};
 use crate::decision::reading::{RestoreRequest, Unreadable};
 use crate::directory::DirectoryTarget;
 use crate::restore::{complete_backups, inventory_in, route_in, total_bytes, warn_of_others};
@@ -34,7 +34,7 @@ use crate::target::{self, ListedObject, ObjectMeta, Target, TargetError};
 const DOWNLOADS_MAX: usize = 8;
 /// The longest file name on common file systems.
 const NAME_BYTES_MAX: usize = 255;
-/// The characters that a format can't have in a file name of [`crate::blobs`].
+/// The characters of a backup's format that must be escaped in a file name of [`crate::blobs`].
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b'/').add(b'@');
 /// The bytes of a temporary copy between two checks of the free space.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -53,32 +53,42 @@ pub(crate) enum CopyForm<'a> {
 
 /// Why one object was not downloaded.
 enum DownloadError {
-    /// The target refuses it, or it is corrupt, or no key opens it. Others may do.
+    /// The target refuses the object, or it is corrupt, or no key decrypts it. Other objects may still be readable.
     Unreadable(Fault),
+    /// A failure that says nothing about the object, such as a timeout or a full disk. It ends all downloads.
     Other(Fault),
 }
 
-/// Copies the backups for a restore point into a directory, byte for byte. Returns their ids. The error is a message
-/// for the user.
-pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, String> {
-    let objects = target.list().map_err(|error| error.to_string())?;
+/// Copies the backups for a restore point into a directory, byte for byte. Returns their ids.
+pub fn fetch(target: &mut dyn Target, request: RestoreRequest, dir: &Path) -> Result<Vec<String>, Fault> {
+    let objects = target.list().map_err(Fault::could_not_check)?;
     let inventory = inventory_in(target, &objects, request.cluster);
-    let route = route_in(&inventory, request).map_err(|refusal| refusal.text)?;
+    let route = route_in(&inventory, request).map_err(|refusal| Fault { kind: refusal.kind, text: refusal.text })?;
     warn_of_others(&inventory, &route, request.flag_style);
-    // An increment of another chain would count as broken without its bases.
-    let listed = complete_backups(&objects, None);
-    let mut wanted: BTreeMap<&str, &ExistingBackup> = BTreeMap::new();
-    for backup in route.chain.iter().rev() {
-        if wanted.insert(&backup.id, backup).is_none() {
-            wanted.extend(chain(&listed, &backup.id).into_iter().flatten().map(|base| (base.id.as_str(), base)));
-        }
-    }
-    let wanted = Vec::from_iter(wanted.into_values().cloned());
-    copy(target, &objects, &wanted, dir, CopyForm::Exact).map_err(|failure| failure.to_string())?;
+
+    let wanted = with_bases(&route.chain, &complete_backups(&objects, None));
+    copy(target, &objects, &wanted, dir, CopyForm::Exact)?;
     Ok(wanted.into_iter().map(|backup| backup.id).collect())
 }
 
-/// Like [`copy_readable`], and fails if an object can't be read.
+/// Returns the objects of a route and all their bases in `listed`, sorted by id. A route may use an increment of
+/// another chain, and a copy of that increment would count as incomplete without its bases.
+fn with_bases(route: &[ExistingBackup], listed: &[ExistingBackup]) -> Vec<ExistingBackup> {
+    let mut wanted: BTreeMap<&str, &ExistingBackup> = BTreeMap::new();
+
+    // The newest comes first, so that each chain is walked only once.
+    for backup in route.iter().rev() {
+        let is_new = wanted.insert(&backup.id, backup).is_none();
+        if is_new && let Some(bases) = chain(listed, &backup.id) {
+            for base in bases {
+                wanted.insert(&base.id, base);
+            }
+        }
+    }
+    wanted.into_values().cloned().collect()
+}
+
+/// Copies backups into a directory, and fails if any of them can't be read. `objects` is the target's listing.
 pub(crate) fn copy(
     target: &mut dyn Target,
     objects: &[ListedObject],
@@ -92,8 +102,10 @@ pub(crate) fn copy(
     }
 }
 
-/// Copies backups into a directory, and returns those that can't be read. Reads no more than the listed sizes, so that
-/// a faulty target can't fill the disk. `objects` is the target's listing.
+/// Copies backups into a directory, and returns those that can't be read. `objects` is the target's listing.
+///
+/// No more than the listed sizes is read, so that a faulty target can't fill the disk. An error is a failure that says
+/// nothing about a backup, such as a timeout.
 pub(crate) fn copy_readable(
     target: &mut dyn Target,
     objects: &[ListedObject],
@@ -104,47 +116,44 @@ pub(crate) fn copy_readable(
     if backups.is_empty() {
         return Ok(Vec::new());
     }
-    let find = |backup: &ExistingBackup| {
-        target::find(objects, &backup.id).ok_or_else(|| Fault::could_not_check(format!("backup {} is gone", backup.id)))
-    };
-    let mut wanted = backups.iter().map(find).collect::<Result<Vec<_>, _>>()?;
-    // A running cluster soon removes the pieces at the end of the chain, so they go first.
+
+    let mut wanted = Vec::new();
+    for backup in backups {
+        let Some(object) = target::find(objects, &backup.id) else {
+            return Err(Fault::could_not_check(format!("backup {} is no longer in the target", backup.id)));
+        };
+        wanted.push(object);
+    }
+    // A running cluster soon removes the tail segments at the end of the chain, so they go first.
     wanted.reverse();
-    let more = Threads::up_to(DOWNLOADS_MAX.min(wanted.len())).count() - 1;
-    let mut others: Vec<_> = std::iter::from_fn(|| target.another()).take(more).collect();
-    if !others.is_empty() {
-        // The full backup takes longest, and runs beside them.
+
+    // Each further thread needs its own handle to the target.
+    let threads_max = Threads::up_to(DOWNLOADS_MAX.min(wanted.len())).count();
+    let mut extra_handles: Vec<_> = std::iter::from_fn(|| target.another()).take(threads_max - 1).collect();
+    if !extra_handles.is_empty() {
+        // The full backup takes longest, so it starts first and runs beside the others.
         wanted.rotate_right(1);
     }
-    let threads = Threads::up_to(others.len() + 1);
-    let mut idle: Vec<&mut dyn Target> = vec![target];
-    for other in &mut others {
-        idle.push(&mut **other);
+    let mut handles: Vec<&mut dyn Target> = vec![target];
+    for handle in &mut extra_handles {
+        handles.push(&mut **handle);
     }
-    // A lock, since any thread takes any handle. There is one for each thread.
-    let idle = Mutex::new(idle);
+
     let progress = Mutex::new(Progress::new("downloading", total_bytes(backups)));
     let copies = Copies { dir, form, progress, has_failed: AtomicBool::new(false) };
-    let download = |object: &&ListedObject| {
-        let target = idle.lock().pop().expect("each thread has a handle");
-        let copied = copies.download(target, object);
-        idle.lock().push(target);
-        match copied {
-            Ok(()) => Ok(None),
-            Err(DownloadError::Unreadable(reason)) => Ok(Some((object.meta.id.clone(), reason))),
-            // The first such failure breaks off the other downloads, and is the one to report.
-            Err(DownloadError::Other(_)) if copies.has_failed.swap(true, Ordering::Relaxed) => Ok(None),
-            Err(DownloadError::Other(failure)) => Err(failure.in_backup(&object.meta.id)),
+    let mut reasons = copies.download_all(handles, &wanted)?;
+
+    let mut unreadable = Vec::new();
+    for backup in backups {
+        if let Some(reason) = reasons.remove(&backup.id) {
+            unreadable.push(Unreadable { backup: backup.clone(), reason });
         }
-    };
-    let mut reasons: BTreeMap<String, Fault> =
-        threads.map("download", &wanted, download)?.into_iter().flatten().collect();
-    let unreadable =
-        |backup: &ExistingBackup| Some(Unreadable { reason: reasons.remove(&backup.id)?, backup: backup.clone() });
-    Ok(backups.iter().filter_map(unreadable).collect())
+    }
+    Ok(unreadable)
 }
 
 impl DownloadError {
+    /// Classifies a failed call to the target. Only a permanent error makes the object unreadable.
     fn of_target(error: TargetError) -> Self {
         match error {
             TargetError::Permanent(reason) => Self::Unreadable(Fault::could_not_check(reason)),
@@ -152,17 +161,24 @@ impl DownloadError {
         }
     }
 
-    /// The error may come from either end of the copy.
+    /// Classifies an error of a running download. It may come from the target, from the content or from the local disk.
     fn of_copy(error: io::Error) -> Self {
-        let error = match error.downcast() {
-            Ok(of_target) => return Self::of_target(of_target),
+        let error = match error.downcast::<TargetError>() {
+            Ok(target_error) => return Self::of_target(target_error),
             Err(error) => error,
         };
+
+        // If no key was given at all, other encrypted backups can't be read either.
         let fault = Fault::of_read(&error);
         if fault.kind == FaultKind::CouldNotCheck || encryption::needs_keys(&error) {
             return Self::Other(fault);
         }
         Self::Unreadable(fault)
+    }
+
+    /// Wraps a failure of the local directory, which says nothing about the object.
+    fn local(error: impl ToString) -> Self {
+        Self::Other(Fault::could_not_check(error))
     }
 }
 
@@ -172,45 +188,90 @@ struct Copies<'a> {
     form: CopyForm<'a>,
     // A lock, since all threads report to one bar.
     progress: Mutex<Progress>,
+    /// Set by the first [`DownloadError::Other`]. The running downloads then stop.
     has_failed: AtomicBool,
 }
 
 impl Copies<'_> {
+    /// Downloads objects in their order, on one thread for each handle. Returns the id of each unreadable object, with
+    /// the reason. Any other failure ends all downloads.
+    fn download_all(
+        &self,
+        handles: Vec<&mut dyn Target>,
+        objects: &[&ListedObject],
+    ) -> Result<BTreeMap<String, Fault>, Fault> {
+        let threads = Threads::up_to(handles.len());
+        // A lock, since any thread takes any handle.
+        let idle_handles = Mutex::new(handles);
+
+        let outcomes = threads.map("download", objects, |object| {
+            let target = idle_handles.lock().pop().expect("each thread has a handle");
+            let copied = self.download(target, object);
+            idle_handles.lock().push(target);
+
+            match copied {
+                Ok(()) => Ok(None),
+                Err(DownloadError::Unreadable(reason)) => Ok(Some((object.meta.id.clone(), reason))),
+                Err(DownloadError::Other(failure)) => {
+                    // The first failure makes the other downloads fail too, so only the first is reported.
+                    let is_first = !self.has_failed.swap(true, Ordering::Relaxed);
+                    if is_first { Err(failure.in_backup(&object.meta.id)) } else { Ok(None) }
+                }
+            }
+        })?;
+        Ok(outcomes.into_iter().flatten().collect())
+    }
+
+    /// Downloads one object, and stores it in the form that was asked for.
     fn download(&self, target: &mut dyn Target, object: &ListedObject) -> Result<(), DownloadError> {
-        let ListedObject { meta, bytes, .. } = object;
+        let meta = &object.meta;
         let download = DownloadReader::new(target.open(&meta.id).map_err(DownloadError::of_target)?);
-        let mut source = ListedDownload { download, listed_bytes: *bytes, read_bytes: 0, copies: self };
-        let keys = match self.form {
-            CopyForm::Exact => None,
-            CopyForm::Compressed(keys) => Some(keys),
-            CopyForm::Discarded(keys) => return check_plaintext(source, keys),
-        };
-        let mut write = |sink: &mut dyn Write| match keys {
-            None => io::copy(&mut source, sink).map(drop),
-            Some(keys) => compression::compress(&mut encryption::plaintext_of(&mut source, keys)?, sink),
-        };
-        let is_exact = keys.is_none();
-        if let Some(name) = file_name(meta).filter(|_| !is_exact) {
-            return write_temporary(self.dir, &name, &mut write).map_err(DownloadError::of_copy);
+        let mut source = ListedDownload { download, listed_bytes: object.bytes, read_bytes: 0, copies: self };
+
+        match self.form {
+            CopyForm::Exact => {
+                let meta = ObjectMeta { size_hint_bytes: object.bytes, ..meta.clone() };
+                write_durable(self.dir, &meta, &mut |sink| io::copy(&mut source, sink).map(drop))
+            }
+            CopyForm::Compressed(keys) => {
+                let write: WriteContent<'_> = &mut |sink| {
+                    let mut plaintext = encryption::plaintext_of(&mut source, keys)?;
+                    compression::compress(&mut plaintext, sink)
+                };
+                if let Some(name) = file_name(meta) {
+                    return write_temporary(self.dir, &name, write).map_err(DownloadError::of_copy);
+                }
+
+                // The metadata does not fit into a file name. The size of a compressed copy is not known yet.
+                write_durable(self.dir, &ObjectMeta { size_hint_bytes: 0, ..meta.clone() }, write)
+            }
+            CopyForm::Discarded(keys) => check_plaintext(source, keys),
         }
-        // The size of a compressed copy is not known yet.
-        let meta = ObjectMeta { size_hint_bytes: if is_exact { *bytes } else { 0 }, ..meta.clone() };
-        let mut directory = DirectoryTarget::new(self.dir);
-        let mut sink = UploadWriter::new(
-            directory.begin(&meta).map_err(|error| DownloadError::Other(Fault::could_not_check(error)))?,
-            &|_| true,
-        );
-        if let Err(error) = write(&mut sink) {
-            sink.abort();
-            return Err(DownloadError::of_copy(error));
-        }
-        sink.finish().map(drop).map_err(|error| DownloadError::Other(Fault::could_not_check(error)))
     }
 }
 
+/// Writes the content of one copy to the sink that it is given.
+type WriteContent<'a> = &'a mut dyn FnMut(&mut dyn Write) -> io::Result<()>;
+
+/// Stores a copy in `dir`, in the layout of a backup directory. Removes the partial copy after an error.
+fn write_durable(dir: &Path, meta: &ObjectMeta, write: WriteContent<'_>) -> Result<(), DownloadError> {
+    let mut directory = DirectoryTarget::new(dir);
+    let upload = directory.begin(meta).map_err(DownloadError::local)?;
+    let mut sink = UploadWriter::new(upload, &|_| true);
+
+    if let Err(error) = write(&mut sink) {
+        sink.abort();
+        return Err(DownloadError::of_copy(error));
+    }
+    sink.finish().map_err(DownloadError::local)?;
+    Ok(())
+}
+
+/// Decrypts a download, and verifies the SHA-256 that ends its plaintext. Stores nothing.
 fn check_plaintext(source: impl Read, keys: &DecryptionKeys) -> Result<(), DownloadError> {
     let mut hash = TrailingHash::default();
     let read = encryption::plaintext_of(source, keys).and_then(|mut plaintext| io::copy(&mut plaintext, &mut hash));
+
     match read {
         Ok(_) => hash.check().map_err(|reason| DownloadError::Unreadable(Fault::corrupt(reason))),
         // Other backups may need no key.
@@ -219,26 +280,34 @@ fn check_plaintext(source: impl Read, keys: &DecryptionKeys) -> Result<(), Downl
     }
 }
 
-/// The name of a backup in the layout of [`crate::blobs`], which needs only one file and no sync. `None` if it is too
-/// long.
+/// Returns the file name of a backup in the layout of [`crate::blobs`], which needs only one file and no sync. Returns
+/// `None` if the name would be too long.
 fn file_name(meta: &ObjectMeta) -> Option<String> {
     let ObjectMeta { id, base, revision, raft_index, cluster, format, .. } = meta;
     let format = utf8_percent_encode(format, ESCAPED);
     let base = base.as_deref().unwrap_or_default();
-    Some(format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}@{base}"))
-        .filter(|name| name.len() <= NAME_BYTES_MAX)
+
+    let name = format!("{id}@{revision}@{raft_index}@{cluster:x}@{format}@{base}");
+    if name.len() <= NAME_BYTES_MAX { Some(name) } else { None }
 }
 
-/// Writes a new file that need not outlast this process. Removes it after an error.
-fn write_temporary(dir: &Path, name: &str, write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+/// Writes a new file that need not outlast this process. Removes the file after an error.
+fn write_temporary(dir: &Path, name: &str, write: WriteContent<'_>) -> io::Result<()> {
     let path = dir.join(name);
     // Other users must not read the file, since it holds keys and values.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(in_dir(dir))?;
-    let unsynced = throttle::is_enabled().then(WriteBehind::default);
-    // Best effort: the directory is temporary too.
-    write(&mut TemporaryCopy { dir, file, unsynced }).inspect_err(|_| drop(fs::remove_file(&path)))
+    let unsynced = if throttle::is_enabled() { Some(WriteBehind::default()) } else { None };
+
+    let written = write(&mut TemporaryCopy { dir, file, unsynced });
+    if written.is_err() {
+        // `create_new` has proven that the file is this call's own. If the removal fails, the file goes with the
+        // directory, which is temporary too.
+        fs::remove_file(&path).ok();
+    }
+    written
 }
 
+/// A downloaded file whose writes fail before they use up the disk's reserve.
 struct TemporaryCopy<'a> {
     dir: &'a Path,
     file: File,
@@ -246,15 +315,26 @@ struct TemporaryCopy<'a> {
     unsynced: Option<WriteBehind>,
 }
 
+impl TemporaryCopy<'_> {
+    /// Appends a chunk to the file. On a member, it also syncs in steps.
+    fn append(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.file.write_all(chunk)?;
+        if let Some(unsynced) = &mut self.unsynced {
+            unsynced.add(chunk.len() as u64, &self.file)?;
+        }
+        Ok(())
+    }
+}
+
 impl Write for TemporaryCopy<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
         disk_reserve::check(self.dir, chunk.len() as u64).map_err(in_dir(self.dir))?;
-        let written = self.file.write_all(chunk).and_then(|()| {
-            self.unsynced.as_mut().map_or(Ok(()), |unsynced| unsynced.add(chunk.len() as u64, &self.file))
-        });
+
+        let written = self.append(chunk);
         throttle::pause_if_due();
-        written.map(|()| chunk.len()).map_err(in_dir(self.dir))
+        written.map_err(in_dir(self.dir))?;
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -262,6 +342,7 @@ impl Write for TemporaryCopy<'_> {
     }
 }
 
+/// Returns a function that puts the directory's name in front of an error's text.
 fn in_dir(dir: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", dir.display()))
 }
@@ -275,17 +356,22 @@ struct ListedDownload<'a, 'b> {
 }
 
 impl Read for ListedDownload<'_, '_> {
+    /// Reads the next bytes. Fails if the size differs from the listing, or if another download has failed.
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.copies.has_failed.load(Ordering::Relaxed) {
-            return Err(io::Error::other("another download has failed"));
+            return Err(io::Error::other("the download was stopped, because another download failed"));
         }
+
         let length = self.download.read(out)?;
         self.read_bytes += length as u64;
         self.copies.progress.lock().add(length as u64);
+
         let has_ended = length == 0 && !out.is_empty();
-        if self.read_bytes > self.listed_bytes || (has_ended && self.read_bytes < self.listed_bytes) {
-            let text = format!("it does not have its listed size of {} bytes", self.listed_bytes);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        let is_too_short = has_ended && self.read_bytes < self.listed_bytes;
+        let is_too_long = self.read_bytes > self.listed_bytes;
+        if is_too_short || is_too_long {
+            let corruption = Corruption::WrongSize { listed_bytes: self.listed_bytes };
+            return Err(io::Error::new(io::ErrorKind::InvalidData, corruption.to_string()));
         }
         Ok(length)
     }

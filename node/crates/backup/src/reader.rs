@@ -1,7 +1,8 @@
 //! Finds a route that can be read, and opens it for a restore.
 //!
-//! Only reading an object shows that it is corrupt. So each object of a route is checked before the replay begins. If
-//! one fails, the target is listed again, and the [route](crate::decision::reading) is chosen anew without it.
+//! A [route](crate::decision::reading) is a full backup, and the increments and tail segments that a restore replays
+//! onto it. Only reading an object shows that it is corrupt. So each object of a route is checked before the replay
+//! begins. If one fails, the target is listed again, and a new route is chosen without that object.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +11,7 @@ use std::path::Path;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_snapshot::encryption::{self, DecryptionKeys};
-use kuorum_snapshot::fault::{Fault, FaultKind};
+use kuorum_snapshot::fault::Fault;
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 
@@ -21,92 +22,118 @@ use crate::inventory::Inventory;
 use crate::replay::{BackupFiles, HashTiming};
 use crate::restore::{self, warn_of_others};
 use crate::survey::InitialMembers;
-use crate::target::{ListedObject, Target};
+use crate::target::{ListedObject, Target, TargetError};
 
-/// The most routes that are tried. Each lacks at least one object of those before.
+/// The most routes that are tried. Each avoids at least one object of the routes before it.
 const ROUTES_MAX: usize = 32;
 
 /// The backups that a restore tries.
 pub trait RouteSource {
-    /// Lists the target anew. The error is a message for the user, like the next.
-    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String>;
-    /// Reads the objects of a route, and returns those that are of no use. Fails if a later attempt may succeed.
+    /// Lists the target again, and returns the backups of this cluster, or of all clusters.
+    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, TargetError>;
+
+    /// Reads the objects of a route, and returns those that are unreadable. An error is a failure that says nothing
+    /// about an object, so that a later attempt may succeed.
     fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault>;
 }
 
+/// The location from which a restore reads backups.
 pub enum BackupPlace<'a> {
     Directory(&'a Path),
-    /// Its backups are downloaded into an existing directory.
+    /// A target behind a plugin. Its backups are downloaded into `downloads`, which must exist.
     Plugin {
         target: &'a mut dyn Target,
         downloads: &'a Path,
     },
 }
 
+/// Finds, downloads and checks the backups for one restore.
 pub struct BackupReader<'a> {
     place: BackupPlace<'a>,
     /// A plugin's last listing.
     objects: Vec<ListedObject>,
+    /// The ids of the objects in the download directory.
     downloaded: BTreeSet<String>,
     files: BackupFiles,
-    /// The increments and pieces that have passed their check.
-    sound: BTreeSet<String>,
-    /// The last full backup that has, by id.
+    /// The ids of the increments and tail segments that have passed their check.
+    intact: BTreeSet<String>,
+    /// The id and the open file of the last full backup that has passed its check.
     full: Option<(String, RestoreSource)>,
 }
 
-/// Tries routes until one can be read. If it has to refuse after that, it has read the state that it offers instead.
+/// Tries routes to the requested restore point, until all objects of one can be read. Returns that route, and the
+/// inventory that it was chosen from.
+///
+/// A refusal may offer an earlier state instead. If any object was unreadable, that offer is checked too, so that the
+/// refusal names a state that can really be restored.
 pub fn find_route(
     source: &mut dyn RouteSource,
     mut request: RestoreRequest,
     unix_ms: u64,
 ) -> Result<(Route, Inventory), NoRoute> {
-    let mut unreadable: Vec<Unreadable> = Vec::new();
-    let mut inventory = source.inventory(request.cluster)?;
+    let mut inventory = source.inventory(request.cluster).map_err(Fault::could_not_check)?;
+    // The restore point may be from before the cluster was restored from an ancestor's backups.
     if let Some(ancestor) = inventory.ancestor_with(request.point, unix_ms) {
         request.cluster = Some(ancestor);
-        inventory = source.inventory(request.cluster)?;
+        inventory = source.inventory(request.cluster).map_err(Fault::could_not_check)?;
     }
+
+    let mut unreadable: Vec<Unreadable> = Vec::new();
     for _ in 0..ROUTES_MAX {
         let outcome = Reading { inventory: &inventory, request, unreadable: &unreadable, unix_ms }.route();
-        let route = match &outcome {
+        let to_check = match &outcome {
             Ok(route) => &route.chain,
             Err(refusal) if unreadable.is_empty() || refusal.fallback.is_empty() => return Err(refusal.clone()),
             Err(refusal) => &refusal.fallback,
         };
-        match source.check(route) {
+
+        match source.check(to_check) {
             Ok(found) if found.is_empty() => return outcome.map(|route| (route, inventory)),
             Ok(found) => {
                 unreadable.extend(found);
-                inventory = source.inventory(request.cluster)?;
+                inventory = source.inventory(request.cluster).map_err(Fault::could_not_check)?;
             }
-            // The failure may come from an object that was removed while it was read.
-            Err(failure) => match source.inventory(request.cluster) {
-                Ok(newer) if route.iter().any(|backup| newer.link(&backup.id).is_none()) => inventory = newer,
-                Ok(_) | Err(_) => return Err(failure.into()),
-            },
+            Err(failure) => {
+                // An object may have been removed while it was read. Only then can another route help.
+                let Ok(newer) = source.inventory(request.cluster) else { return Err(failure.into()) };
+                let was_removed = to_check.iter().any(|backup| newer.link(&backup.id).is_none());
+                if !was_removed {
+                    return Err(failure.into());
+                }
+                inventory = newer;
+            }
         }
     }
-    let first = unreadable.first().map(|first| format!(", such as {}: {}", first.backup.id, first.reason));
-    let text = format!("too many backups can't be read{}", first.unwrap_or_default());
-    let kind = unreadable.first().map_or(FaultKind::CouldNotCheck, |first| first.reason.kind);
-    Err(Fault { kind, text }.into())
+    Err(too_many_unreadable(&unreadable).into())
+}
+
+/// Returns the error of a restore that has tried [`ROUTES_MAX`] routes. It names the first unreadable object.
+fn too_many_unreadable(unreadable: &[Unreadable]) -> Fault {
+    let Some(Unreadable { backup, reason }) = unreadable.first() else {
+        return Fault::could_not_check("too many backups were removed from the target while they were read: try again");
+    };
+    Fault { kind: reason.kind, text: format!("too many backups can't be read, such as {}: {reason}", backup.id) }
 }
 
 impl<'a> BackupReader<'a> {
+    /// Makes a reader for the backups in `place`, which decrypts them with `keys`.
     pub fn new(place: BackupPlace<'a>, keys: DecryptionKeys) -> Self {
         let files = BackupFiles::new(DirectoryTarget::new(place.dir()), keys);
-        Self { place, objects: Vec::new(), downloaded: BTreeSet::new(), files, sound: BTreeSet::new(), full: None }
+        Self { place, objects: Vec::new(), downloaded: BTreeSet::new(), files, intact: BTreeSet::new(), full: None }
     }
 
+    /// Sets when the SHA-256 of a full backup is verified. The default is [`HashTiming::First`].
     #[must_use]
     pub fn with_hash_timing(mut self, timing: HashTiming) -> Self {
         self.files.hash_timing = timing;
         self
     }
 
-    /// Opens the backups for a restore. The error says which backup is unusable, or which restore points exist.
-    /// `initial_members` are those of the cluster that is to be restored.
+    /// Finds a readable route to the requested restore point, and opens it. The error says which backup is unusable, or
+    /// which restore points exist.
+    ///
+    /// `initial_members` are those of the cluster that is to be restored. With them, backups that may belong to another
+    /// cluster are refused.
     pub fn restore(
         mut self,
         request: RestoreRequest,
@@ -115,15 +142,17 @@ impl<'a> BackupReader<'a> {
         let found = find_route(&mut self, request, unix_ms());
         let (route, inventory) = found.map_err(|refusal| RestoreError::Backups(refusal.text))?;
         let branch = route.chain[0].branch;
+
         if let Some(initial_members) = initial_members {
             let reading = Reading { inventory: &inventory, request, unreadable: &[], unix_ms: unix_ms() };
             reading
                 .check_is_own(branch, |other| initial_members.are_named_by(other))
                 .map_err(|refusal| RestoreError::Backups(refusal.text))?;
         }
+
         warn_of_others(&inventory, &route, request.flag_style);
         if let Some(moved) = inventory.move_of(branch) {
-            warn!("this is not the newest state that was backed up", reason = moved.to_string());
+            warn!("the restored state is not the newest state that was backed up", reason = moved.to_string());
         }
 
         let mut source = self.open(route, request.point)?;
@@ -137,65 +166,91 @@ impl<'a> BackupReader<'a> {
         find_route(self, request, unix_ms()).map(|(route, _)| route)
     }
 
-    /// Like [`Self::find`], for one full backup alone.
-    pub fn find_full(&mut self, full: &ExistingBackup) -> Result<Route, String> {
+    /// Checks one full backup, and returns the route that has only this backup, for [`Self::open`]. Fails if the backup
+    /// can't be read.
+    pub fn find_full(&mut self, full: &ExistingBackup) -> Result<Route, Fault> {
+        // A download needs the plugin's listing.
+        self.inventory(None).map_err(Fault::could_not_check)?;
+
         let route = Route::whole([full]);
-        self.inventory(None)?;
-        match self.check(&route.chain).map_err(|fault| fault.to_string())?.pop() {
-            Some(Unreadable { reason, .. }) => Err(format!("backup {}: {reason}", full.id)),
+        match self.check(&route.chain)?.pop() {
+            Some(Unreadable { reason, .. }) => Err(reason.in_backup(&full.id)),
             None => Ok(route),
         }
     }
 
-    /// Opens the route that was found last.
+    /// Opens a route for a restore up to `point`.
+    ///
+    /// # Panics
+    /// Unless the route is the one that [`Self::find`] or [`Self::find_full`] returned last.
     pub fn open(self, route: Route, point: RestorePoint) -> Result<RestoreSource, RestoreError> {
-        let full = self.full.filter(|(id, _)| *id == route.chain[0].id);
-        self.files.replay(full.expect("the check has opened the route's full backup").1, route, point)
+        let (full_id, full) = self.full.expect("the check has opened the route's full backup");
+        assert_eq!(full_id, route.chain[0].id, "the route does not begin with the full backup that was checked last");
+        self.files.replay(full, route, point)
     }
 
-    /// Returns the objects that can't be downloaded.
+    /// Downloads the objects of a route that are not downloaded yet. Returns those that can't be read. Does nothing for
+    /// backups in a directory.
     fn download(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {
         let BackupPlace::Plugin { target, downloads } = &mut self.place else { return Ok(Vec::new()) };
-        let wanted = Vec::from_iter(route.iter().filter(|backup| !self.downloaded.contains(&backup.id)).cloned());
+
+        let wanted: Vec<_> = route.iter().filter(|backup| !self.downloaded.contains(&backup.id)).cloned().collect();
         let form = CopyForm::Compressed(&self.files.keys);
         let copied = fetch::copy_readable(&mut **target, &self.objects, &wanted, downloads, form);
-        // Also after a failure, some have arrived.
-        let arrived = DirectoryTarget::for_reading(downloads).and_then(|mut copies| copies.list());
-        self.downloaded.extend(arrived.map_err(Fault::could_not_check)?.into_iter().map(|copy| copy.meta.id));
+
+        // Some downloads may be complete even after a failure.
+        let mut directory = DirectoryTarget::for_reading(downloads).map_err(Fault::could_not_check)?;
+        for copy in directory.list().map_err(Fault::could_not_check)? {
+            self.downloaded.insert(copy.meta.id);
+        }
         copied
     }
 
-    /// The reason why an object of the route is of no use.
-    fn fault_of(&mut self, backup: &ExistingBackup) -> Result<Option<Fault>, Fault> {
-        let of_io = |error: io::Error| match encryption::needs_keys(&error) {
-            true => Err(Fault::of_read(&error).in_backup(&backup.id)),
-            false => Ok(Some(Fault::of_read(&error))),
-        };
-        if backup.base.is_some() {
-            if !self.sound.contains(&backup.id)
-                && let Err(error) = self.files.check_increment(&backup.id)
-            {
-                return of_io(error);
-            }
-            self.sound.insert(backup.id.clone());
-        } else if self.full.as_ref().is_none_or(|(id, _)| *id != backup.id) {
-            match self.files.open_full(&backup.id) {
-                Ok(source) => self.full = Some((backup.id.clone(), source)),
-                Err(RestoreError::Open(error)) => return of_io(error),
-                Err(RestoreError::NoHash) => return Ok(Some(Fault::corrupt("it is cut short"))),
-                Err(error @ RestoreError::File(_)) => {
-                    return Ok(Some(Fault { kind: error.fault_kind(), text: error.to_string() }));
-                }
-                Err(error) if error.is_corruption() => return Ok(Some(Fault::corrupt(error))),
-                Err(error) => return Err(Fault::could_not_check(error).in_backup(&backup.id)),
-            }
+    /// Checks an increment or a tail segment, unless it has passed before. Returns the reason why it is unreadable, or
+    /// `None` if it is intact. An error ends the search for a route.
+    fn check_increment(&mut self, id: &str) -> Result<Option<Fault>, Fault> {
+        if self.intact.contains(id) {
+            return Ok(None);
         }
+        if let Err(error) = self.files.check_increment(id) {
+            return classify_read_error(id, &error).map(Some);
+        }
+
+        self.intact.insert(id.to_owned());
         Ok(None)
+    }
+
+    /// Opens a full backup, and keeps it open for the restore. Returns the reason why it is unreadable, or `None` if it
+    /// was opened. An error ends the search for a route.
+    fn check_full(&mut self, id: &str) -> Result<Option<Fault>, Fault> {
+        if self.full.as_ref().is_some_and(|(open_id, _)| open_id == id) {
+            return Ok(None);
+        }
+
+        let fault = match self.files.open_full(id) {
+            Ok(source) => {
+                self.full = Some((id.to_owned(), source));
+                return Ok(None);
+            }
+            Err(RestoreError::Open(error)) => classify_read_error(id, &error)?,
+            Err(RestoreError::NoHash) => Fault::corrupt("the file is truncated"),
+            Err(error @ RestoreError::File(_)) => Fault { kind: error.fault_kind(), text: error.to_string() },
+            Err(error) if error.is_corruption() => Fault::corrupt(error),
+            Err(error) => return Err(Fault::could_not_check(error).in_backup(id)),
+        };
+        Ok(Some(fault))
     }
 }
 
+/// Returns the fault of a backup whose read failed, so that a route can avoid it. Fails instead if the backup is
+/// encrypted and no key was given at all.
+fn classify_read_error(id: &str, error: &io::Error) -> Result<Fault, Fault> {
+    let fault = Fault::of_read(error);
+    if encryption::needs_keys(error) { Err(fault.in_backup(id)) } else { Ok(fault) }
+}
+
 impl BackupPlace<'_> {
-    /// The directory that the files are read from.
+    /// Returns the directory that the files are read from.
     fn dir(&self) -> &Path {
         match self {
             Self::Directory(dir) | Self::Plugin { downloads: dir, .. } => dir,
@@ -204,26 +259,36 @@ impl BackupPlace<'_> {
 }
 
 impl RouteSource for BackupReader<'_> {
-    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String> {
-        let listed = match &mut self.place {
+    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, TargetError> {
+        match &mut self.place {
             BackupPlace::Directory(dir) => restore::inventory(dir, cluster),
-            BackupPlace::Plugin { target, .. } => target.list().map(|objects| {
-                self.objects = objects;
-                restore::inventory_in(&mut **target, &self.objects, cluster)
-            }),
-        };
-        listed.map_err(|error| error.to_string())
+            BackupPlace::Plugin { target, .. } => {
+                self.objects = target.list()?;
+                Ok(restore::inventory_in(&mut **target, &self.objects, cluster))
+            }
+        }
     }
 
+    /// Downloads the objects of a route if necessary, and reads each. Returns those that are unreadable.
     fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault> {
         let mut unreadable = self.download(route)?;
-        let failed: BTreeSet<String> = unreadable.iter().map(|failed| failed.backup.id.clone()).collect();
+        let not_downloaded: BTreeSet<String> = unreadable.iter().map(|failed| failed.backup.id.clone()).collect();
+
         self.files.directory = DirectoryTarget::for_reading(self.place.dir()).map_err(Fault::could_not_check)?;
+        // A running member may remove files from a backup directory, but not from the downloads.
         if matches!(self.place, BackupPlace::Directory(_)) {
-            self.files.hold(route);
+            self.files.hold_open(route);
         }
-        for backup in route.iter().filter(|backup| !failed.contains(&backup.id)) {
-            unreadable.extend(self.fault_of(backup)?.map(|reason| Unreadable { backup: backup.clone(), reason }));
+
+        for backup in route {
+            if not_downloaded.contains(&backup.id) {
+                continue;
+            }
+            let is_full = backup.base.is_none();
+            let fault = if is_full { self.check_full(&backup.id)? } else { self.check_increment(&backup.id)? };
+            if let Some(reason) = fault {
+                unreadable.push(Unreadable { backup: backup.clone(), reason });
+            }
         }
         Ok(unreadable)
     }

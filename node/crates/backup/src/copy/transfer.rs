@@ -101,9 +101,9 @@ impl Transfer<'_> {
             self.announce(call)?;
             let chunk = download.read(CHUNK_BYTES).map_err(unreadable)?;
             if chunk.is_empty() {
-                return check.finish().map_err(TransferError::Corrupt);
+                return check.finish().map_err(|corruption| TransferError::Corrupt(corruption.to_string()));
             }
-            check.add(&chunk).map_err(TransferError::Corrupt)?;
+            check.add(&chunk).map_err(|corruption| TransferError::Corrupt(corruption.to_string()))?;
             sink(&chunk)?;
         }
     }

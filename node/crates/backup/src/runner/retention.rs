@@ -207,7 +207,7 @@ impl BackupRunner {
         let corruption =
             self.beside_increments(&Steps::default(), || find_corruption(target, object, expected.as_deref()))?;
         if let Some(reason) = corruption {
-            return Ok(self.record_corrupt(target, id, &reason)?);
+            return Ok(self.record_corrupt(target, id, &reason.to_string())?);
         }
         self.state.note_read_back(id, ReadBack::Sound);
         Ok(self.state.write()?)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kuorum_backup::stepped::{self, Block, ChainToVerify, RouteSource, Unreadable, find_route};
+use kuorum_backup::stepped::{self, Block, ChainToVerify, RouteSource, TargetError, Unreadable, find_route};
 use kuorum_backup::{FlagStyle, Inventory, NoRoute, RestorePoint, RestoreRequest, Route, Target};
 use kuorum_config::age::Recipient;
 use kuorum_snapshot::encryption::DecryptionKeys;
@@ -91,7 +91,7 @@ impl Source<'_> {
 }
 
 impl RouteSource for Source<'_> {
-    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, String> {
+    fn inventory(&mut self, cluster: Option<u64>) -> Result<Inventory, TargetError> {
         Ok(kuorum_backup::inventory_of(&self.bucket.list(self.attempt.view), cluster))
     }
 

@@ -267,7 +267,9 @@ impl<'a> ArchiveReader<'a> {
                 let request = RestoreRequest { point, cluster: Some(branch), flag_style: FlagStyle::Short };
                 (reader.find(request).map_err(|refusal| refusal.text), point)
             }
-            Wanted::ArchivedChanges { full, .. } => (reader.find_full(full), RestorePoint::Newest),
+            Wanted::ArchivedChanges { full, .. } => {
+                (reader.find_full(full).map_err(|fault| fault.to_string()), RestorePoint::Newest)
+            }
         };
         let route = route.map_err(anyhow::Error::msg).with_context(name)?;
         if route.chain.is_empty() {

@@ -50,7 +50,7 @@ struct TailState {
     clutter: Option<String>,
 }
 
-/// What this member knows of the backups in its target.
+/// The state of the backups in the target, as far as this member knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) enum TargetState {
     /// This member has no target.

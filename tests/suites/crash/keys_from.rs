@@ -91,8 +91,8 @@ async fn backups_are_read_at_a_moment_and_never_at_an_earlier_one() {
     assert_refused(&get(&full, &[]), "is a single backup: name the directory of all backups");
     assert_refused(&get(target.home.path(), &[]), "has no backups");
     let grant = format!("backups={}", text(&target.dir));
-    assert_refused(&get("builtin:backup-dir".as_ref(), &["--files", &grant]), "are read by --from DIR alone");
-    assert_refused(&get(&target.dir, &["--cluster", "7"]), "no backup is of cluster 7; for the backups of another");
+    assert_refused(&get("builtin:backup-dir".as_ref(), &["--files", &grant]), "use --from DIR alone");
+    assert_refused(&get(&target.dir, &["--cluster", "7"]), "no backups of cluster 7; for the backups of another");
     assert_refused(&get(&target.dir, &["--skip-hash-check"]), "--skip-hash-check is for a snapshot");
     assert_refused(&get(&target.dir.join("none"), &[]), "name a directory of backups");
     assert!(files::contents(&target.dir) == before, "the source has changed");
@@ -216,7 +216,7 @@ async fn another_history_with_the_same_ids_is_another_cluster() {
     let refused = run_with(&[], &["keys", "get", "key", "--raw", "--revision", &wanted, "--endpoints", &endpoint]);
     assert_value(&run_printed_keys_command(&refused), "wanted");
     let (_, name) = refused.refusal().rsplit_once("--cluster ").unwrap();
-    assert_refused(&restore(&target.dir), &format!("the live cluster's are those of --cluster {name}"));
+    assert_refused(&restore(&target.dir), &format!("for the live cluster's backups, give --cluster {name}"));
 }
 
 #[tokio::test]

@@ -204,7 +204,7 @@ async fn without_a_moment_the_last_state_before_the_deletion_is_named() {
     let member = target.member().await;
     put(&member, &[Object::namespace("shop"), Object::namespace("default")]).await;
     let refused = restore(&member, "--namespace shop");
-    assert!(refused.refusal().contains("exists: name a moment"), "{refused:?}");
+    assert!(refused.refusal().contains("exists: name a point in time"), "{refused:?}");
     now(&member, &[]);
     // The copy has no tail that could grow.
     let stale = target.home.path().join("stale");
@@ -274,7 +274,7 @@ async fn refusals_explain_the_identity_and_the_permission() {
     let member = Member::started(&Subject::kuorum(), &flags).await;
     compact(&member, put(&member, &[Object::namespace("shop").terminating()]).await).await;
     let refused = restore(&member, "--namespace shop");
-    assert!(refused.refusal().contains("--identity has the age secret key"), "{refused:?}");
+    assert!(refused.refusal().contains("--identity takes the file with the age secret key"), "{refused:?}");
     let calls = [
         login::add_user("root", "secret"),
         login::add_role("root"),
@@ -356,12 +356,12 @@ async fn the_plan_says_what_is_left_out_and_what_does_not_return() {
         "ConfigMap heir (of ConfigMap dying), ConfigMap stray (of Tenant changed)",
     );
     assert_warned(&plan, "cluster IP or node port", "Service ip, Service port");
-    assert_warned(&plan, "lacks their version", "Widget old");
+    assert_warned(&plan, "no longer defines their version", "Widget old");
     assert_warned(&plan, "their controller still exists", "Pod db-9");
     assert_warned(&plan, "lease", "1 Event");
     assert_warned(&plan, "created anew", "Namespace shop");
     assert_warned(&plan, "contents do not return", ": PersistentVolumeClaim lost.");
-    assert_warned(&plan, "other claims have", "PersistentVolumeClaim taken");
+    assert_warned(&plan, "are bound to other claims now", "PersistentVolumeClaim taken");
     assert_warned(&plan, "encryption configuration", "aescbc:v1:key1.");
     assert!(plan["summary"].to_string().contains("volumes back: PersistentVolumeClaim retained."), "{plan:#}");
     assert!(plan["reverse"].as_str().unwrap().contains("--reverse") && !printed.out.contains("hidden"), "{plan:#}");
@@ -463,7 +463,7 @@ async fn a_restore_by_prefix_fails_for_terminating_objects_and_names_their_momen
     );
     assert_eq!(stored(&member).await.len(), 2);
     let commands =
-        Vec::from_iter(failed.err.lines().filter(|line| line.starts_with("kuorum keys restore: restore one")));
+        Vec::from_iter(failed.err.lines().filter(|line| line.starts_with("kuorum keys restore: restore this object")));
     assert_eq!(commands.len(), 2, "{failed:?}");
     for (line, (revision, name)) in commands.into_iter().zip([(whole, "a"), (later, "new")]) {
         let plan = run_printed_keys_command(&Printed { code: 1, out: String::new(), err: line.to_owned() }).json();

@@ -1,10 +1,11 @@
-//! `--from`: the past as backups or a snapshot have it.
+//! `--from`: reads past keys from an *archive*, which is backups or a snapshot.
 //!
-//! The source is only read. It is restored into a scratch store, since an incremental backup holds requests, and only a
-//! replay tells their results.
+//! The archive is only read. It is restored into a temporary *scratch store*, since an incremental backup holds
+//! requests, and only a replay gives their results.
 
 mod backups;
 mod history;
+mod listing;
 mod scratch_store;
 mod snapshot;
 
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_backup::restore_input::{is_backups, is_plugin};
-use kuorum_base::logging;
+use kuorum_base::{files, logging};
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
 use kuorum_plugin_tools::arguments::PluginSetup;
@@ -34,11 +35,11 @@ use super::source::Warnings;
 
 #[derive(Args, Debug)]
 pub(super) struct ArchiveFlags {
-    /// Read backups or a snapshot, and not the cluster's history.
+    /// Read from backups or a snapshot instead of the cluster's history.
     ///
     /// URL names backups as in --backup-to. It may also be a backup-target plugin, a snapshot of Kuorum or etcd,
-    /// or the data directory of a stopped etcd. It is restored into a temporary directory, which needs as much space as
-    /// the store.
+    /// or the data directory of a stopped etcd. The data is restored into a temporary directory, which needs as much
+    /// disk space as the store.
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<PathBuf>,
     /// The cluster to read, if several share the backups. See `kuorum backup list`.
@@ -54,7 +55,7 @@ pub(super) struct ArchiveFlags {
     pub(super) plugin: PluginSetup,
 }
 
-/// The cluster that an archive is of.
+/// The cluster that an archive was taken from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Origin {
     Cluster(u64),
@@ -63,6 +64,7 @@ pub(super) enum Origin {
     Unknown,
 }
 
+/// Backups or a snapshot, restored into a scratch store.
 pub(super) struct Archive {
     pub(super) store: Store,
     /// The revision to read. The store may have later ones.
@@ -74,18 +76,18 @@ pub(super) struct Archive {
     _dir: ScratchDir,
 }
 
-/// The source that a command names, and the moment that it is about.
+/// The source that a command names, and the point in time to read.
 #[derive(Clone, Copy)]
 pub(super) struct ArchiveSource<'a> {
     pub(super) flags: &'a ArchiveFlags,
     pub(super) point_in_time: PointInTime,
     pub(super) work_dir: Option<&'a Path>,
-    /// Its backups are preferred if several clusters share the target.
+    /// The backups of this cluster are preferred if several clusters share the target.
     pub(super) live_cluster: Option<&'a Cluster>,
     pub(super) warnings: &'a Warnings,
 }
 
-/// An [`ArchiveSource`] that is checked.
+/// An [`ArchiveSource`] whose `--from` is given and checked.
 #[derive(Clone, Copy)]
 struct ArchiveRequest<'a> {
     from: &'a Path,
@@ -103,19 +105,26 @@ impl ArchiveRequest<'_> {
 }
 
 impl ArchiveSource<'_> {
-    /// `None` without `--from`.
+    /// Restores the archive at the point in time. Returns `None` without `--from`.
     pub(super) fn open(self) -> Result<Option<Archive>> {
-        self.with(|request| if request.has_backups() { backups::open(request) } else { snapshot::open(request) })
+        self.with_request(
+            |request| if request.has_backups() { backups::open(request) } else { snapshot::open(request) },
+        )
     }
 
-    /// Lets `read` go through the source's history. `None` without `--from`.
+    /// Calls `read` with the archive's history. Returns `None` without `--from`.
     pub(super) fn with_history<T>(self, read: impl FnOnce(ArchivedChanges<'_>) -> Result<T>) -> Result<Option<T>> {
-        self.with(|request| read(ArchivedChanges::open(request)?))
+        self.with_request(|request| read(ArchivedChanges::open(request)?))
     }
 
-    fn with<T>(self, open: impl FnOnce(ArchiveRequest<'_>) -> Result<T>) -> Result<Option<T>> {
+    /// Checks the flags, calls `open`, and explains a full disk. Returns `None` without `--from`.
+    fn with_request<T>(self, open: impl FnOnce(ArchiveRequest<'_>) -> Result<T>) -> Result<Option<T>> {
         let Self { flags, point_in_time, work_dir, live_cluster, warnings } = self;
-        let Some(from) = &flags.from else { return flags.refuse_without_source().map(|()| None) };
+        let Some(from) = &flags.from else {
+            flags.refuse_without_source()?;
+            return Ok(None);
+        };
+
         let from = &local_target::checked_place(from)?;
         if !is_plugin(from) {
             if let Err(error) = fs::metadata(from) {
@@ -127,17 +136,19 @@ impl ArchiveSource<'_> {
             }
             local_target::refuse_flags(from, &flags.plugin)?;
         }
+
         logging::use_plain_lines();
         let workspace = Workspace::new(work_dir, warnings.clone());
         let request = ArchiveRequest { from, flags, point_in_time, workspace: &workspace, live_cluster, warnings };
-        open(request).map(Some).map_err(|error| match is_disk_full(&error) {
-            true => anyhow!(
+        match open(request) {
+            Ok(opened) => Ok(Some(opened)),
+            Err(error) if is_disk_full(&error) => Err(anyhow!(
                 "{} has no space to restore {}: name a directory on a larger disk by --work-dir",
                 workspace.parent().display(),
                 from.display()
-            ),
-            false => error,
-        })
+            )),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -148,23 +159,51 @@ impl Archive {
 }
 
 impl ArchiveFlags {
+    /// Fails if a flag is given that has no effect without `--from`.
     fn refuse_without_source(&self) -> Result<()> {
-        let given = [
-            ("--cluster needs", self.cluster.is_some()),
-            ("--identity needs", self.identity.is_some()),
-            ("--skip-hash-check needs", self.skip_hash_check),
-            ("the flags of a backup-target plugin need", self.plugin != PluginSetup::default()),
-        ];
-        match given.into_iter().find(|(_, is_given)| *is_given) {
-            Some((words, _)) => bail!(UsageError(format!("{words} --from"))),
-            None => Ok(()),
-        }
+        let message = if self.cluster.is_some() {
+            "--cluster needs --from"
+        } else if self.identity.is_some() {
+            "--identity needs --from"
+        } else if self.skip_hash_check {
+            "--skip-hash-check needs --from"
+        } else if self.plugin != PluginSetup::default() {
+            "the flags of a backup-target plugin need --from"
+        } else {
+            return Ok(());
+        };
+        bail!(UsageError(message.to_owned()))
     }
 }
 
-/// A download and a replay report the error of the OS only as text.
+/// Returns whether a restore failed because the disk of the scratch store is full.
 fn is_disk_full(error: &anyhow::Error) -> bool {
+    let has_no_space = match error.downcast_ref() {
+        Some(RestoreError::Storage(StorageError::NoSpace { .. })) => true,
+        Some(RestoreError::Disk(cause) | RestoreError::Storage(StorageError::Io { source: cause, .. })) => {
+            files::is_no_space(cause)
+        }
+        Some(_) | None => false,
+    };
+    has_no_space || quotes_os_no_space(error)
+}
+
+/// Returns whether an error contains the operating system's text for a full disk. A download and a replay keep only
+/// that text of their I/O errors.
+fn quotes_os_no_space(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}");
-    matches!(error.downcast_ref(), Some(RestoreError::Storage(StorageError::NoSpace { .. })))
-        || [Errno::NOSPC, Errno::DQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
+    [Errno::NOSPC, Errno::DQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_found_by_its_error_kind_or_by_the_text_of_the_os() {
+        let disk_error = |kind| anyhow!(RestoreError::Disk(io::Error::new(kind, "any text"))).context("backups");
+        assert!(is_disk_full(&disk_error(io::ErrorKind::StorageFull)));
+        assert!(!is_disk_full(&disk_error(io::ErrorKind::PermissionDenied)));
+        assert!(is_disk_full(&anyhow!("download: {}", io::Error::from(Errno::NOSPC))));
+    }
 }

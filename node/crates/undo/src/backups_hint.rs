@@ -1,7 +1,8 @@
-//! The flags with which `kuorum keys` reads a cluster's backups, for the answer to compacted history.
+//! Finds the flags with which `kuorum keys` can read a cluster's backups. An error about compacted history suggests
+//! them.
 //!
-//! Members tell neither their credentials file, nor their secret keys, nor the paths behind `--plugin-dirs`. Those get
-//! a placeholder in capitals.
+//! Members do not report their credentials file, their secret keys or the paths behind `--plugin-dirs`. Those get a
+//! placeholder in capitals.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,13 +21,14 @@ use super::command::CommandLine;
 
 #[derive(Debug)]
 pub(super) enum BackupsHint {
+    /// A member has a backup target.
     Found(Location),
     NoBackups,
     /// The user is not root, the server is an etcd, or a member does not answer.
     Unknown,
 }
 
-/// The backups that most likely have a moment.
+/// The backups that most likely have a point in time.
 #[derive(Debug)]
 pub(super) struct Location {
     /// Unquoted flags, each followed by its value.
@@ -34,42 +36,33 @@ pub(super) struct Location {
     /// The member that lists them. `None` for the one that was asked.
     member: Option<String>,
     reach: Reach,
-    /// The other members' directories, if these backups may lack the moment.
+    /// The other members' directories, if these backups may not have the point in time.
     others: Vec<String>,
 }
 
-/// Whether a member's backups have a moment. The most promising answer comes last.
+/// Whether a member's backups have a point in time. The most promising answer comes last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Reach {
-    /// The moment is before the first backup or in a gap, or it is not known.
+    /// The point in time is before the first backup or in a gap, or it is not known.
     Doubtful,
-    /// They end before it. The next increment will have it.
+    /// The backups end before the point in time. The next increment will have it.
     EndsBefore,
     Covers,
 }
 
 impl BackupsHint {
-    /// [`PointInTime::Newest`] stands for a moment that is not known.
+    /// Asks the members where their backups are. [`PointInTime::Newest`] stands for an unknown point in time.
     pub(super) fn of(cluster: &Cluster, point_in_time: PointInTime) -> Self {
         let Ok(lists) = backups::list(cluster.endpoints()) else { return Self::Unknown };
-        let inspect = |name: &str| {
-            let request =
-                PluginInspectRequest { name: name.to_owned(), serializable: true, ..PluginInspectRequest::default() };
-            let inspected = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await);
-            inspected.ok()?.plugin?.current
-        };
-        // Branches may share the cluster's id. Their own ids are only in the backups.
-        let cluster_name = |directory: &str| {
-            let directory = Some(Path::new(directory)).filter(|directory| directory.is_dir());
-            let inventory =
-                directory.and_then(|directory| kuorum_backup::inventory(directory, Some(cluster.id())).ok());
-            let name = |inventory: Inventory| inventory.cluster_names().remove(&listed_branch(&lists, &inventory)?);
-            inventory.and_then(name).unwrap_or(cluster.id())
-        };
-        hint(&lists, point_in_time, cluster_name, inspect)
+        hint(
+            &lists,
+            point_in_time,
+            |directory| branch_name(cluster, &lists, Path::new(directory)).unwrap_or(cluster.id()),
+            |plugin| current_plugin_revision(cluster, plugin),
+        )
     }
 
-    /// Adds the flags that read the backups.
+    /// Returns `line` with the flags that read the backups.
     pub(super) fn applied_to(&self, line: &CommandLine) -> CommandLine {
         match self {
             Self::Found(location) => line.with_words(&location.words),
@@ -78,29 +71,31 @@ impl BackupsHint {
         }
     }
 
-    /// Sentences that end with `line`, changed to read the backups.
+    /// Returns the advice to read the backups. It ends with `line`, changed to do so.
     pub(super) fn advice(&self, line: &CommandLine) -> String {
-        let lead = match self {
-            Self::Found(location) => location.lead(line),
+        let introduction = match self {
+            Self::Found(location) => location.introduction(line),
             Self::NoBackups => "The cluster takes no backups. If you have a snapshot or backups".to_owned(),
-            Self::Unknown => "Read the backups, after `kuorum backup now` if they end before that moment".to_owned(),
+            Self::Unknown => "If the backups end too early, run `kuorum backup now` first. Read the backups".to_owned(),
         };
-        format!("{lead}: {}", self.applied_to(line))
+        format!("{introduction}: {}", self.applied_to(line))
     }
 }
 
 impl Location {
-    fn lead(&self, line: &CommandLine) -> String {
-        let others = match self.others.is_empty() {
-            true => String::new(),
-            false => format!("Other members have backups too, in {}. ", self.others.join(" and ")),
+    /// Returns the sentences that come before the suggested command.
+    fn introduction(&self, line: &CommandLine) -> String {
+        let others = if self.others.is_empty() {
+            String::new()
+        } else {
+            format!("Other members have backups too, in {}. ", self.others.join(" and "))
         };
         let read = match (self.reach, &self.member) {
             (Reach::EndsBefore, None) => {
-                format!("The backups end before that moment. Run `{}`, and then read them", line.backup_now())
+                format!("The backups end too early. Run `{}`, and then read them", line.backup_now())
             }
             (Reach::EndsBefore, Some(member)) => format!(
-                "The backups end before that moment. Run `kuorum backup now` with the --endpoints of member {member}, \
+                "The backups end too early. Run `kuorum backup now` with the --endpoints of member {member}, \
                  and then read them"
             ),
             (Reach::Covers | Reach::Doubtful, None) => "Read the backups".to_owned(),
@@ -110,63 +105,110 @@ impl Location {
     }
 }
 
-/// The branch in a target that the live cluster continues, if its members say so.
+/// Returns the installed revision of a plugin. `None` if there is none, or if the call fails.
+fn current_plugin_revision(cluster: &Cluster, name: &str) -> Option<PluginRevision> {
+    let request = PluginInspectRequest { name: name.to_owned(), serializable: true, ..PluginInspectRequest::default() };
+    let response = cluster.call(async |service| PluginsClient::new(service).inspect(request.clone()).await).ok()?;
+    response.plugin?.current
+}
+
+/// Returns the value of `--cluster` that selects the live cluster's branch in a backup directory. `None` if this
+/// machine can't read the directory, or the branch is not in it.
+///
+/// Several branches may share the cluster's ID, and their own IDs are only in the backups.
+fn branch_name(cluster: &Cluster, lists: &MemberBackupLists, directory: &Path) -> Option<u64> {
+    if !directory.is_dir() {
+        return None;
+    }
+    let inventory: Inventory = kuorum_backup::inventory(directory, Some(cluster.id())).ok()?;
+    let branch = listed_branch(lists, &inventory)?;
+    inventory.cluster_names().remove(&branch)
+}
+
+/// Returns the branch of `inventory` that the live cluster continues. `None` if its members do not report one.
 pub(super) fn live_branch(cluster: &Cluster, inventory: &Inventory) -> Option<u64> {
-    listed_branch(&backups::list(cluster.endpoints()).ok()?, inventory)
+    let lists = backups::list(cluster.endpoints()).ok()?;
+    listed_branch(&lists, inventory)
 }
 
+/// Returns the branch of the last backup in `inventory` that a member lists too.
 fn listed_branch(lists: &MemberBackupLists, inventory: &Inventory) -> Option<u64> {
-    let ids: BTreeSet<&str> =
+    let listed_ids: BTreeSet<&str> =
         answers(lists).flat_map(|(_, list)| &list.backups).map(|backup| backup.id.as_str()).collect();
-    inventory.items.iter().rev().filter(|item| ids.contains(item.backup.id.as_str())).find_map(|item| item.branch)
+    let listed_items = inventory.items.iter().filter(|item| listed_ids.contains(item.backup.id.as_str()));
+    listed_items.rev().find_map(|item| item.branch)
 }
 
-/// The lists with the names of their members. That of the member that was asked comes last, without a name.
+/// Returns the name and the backup list of each member that answered. The member that was asked comes last, and has
+/// no name.
 fn answers(lists: &MemberBackupLists) -> impl Iterator<Item = (Option<&String>, &BackupListResponse)> {
     let others = lists.others.iter().filter_map(|(name, answer)| Some((Some(name), answer.as_ref().ok()?)));
     others.chain([(None, &lists.own)])
 }
 
+/// Decides whether one member's backups have a point in time.
 fn reach(list: &BackupListResponse, point_in_time: PointInTime) -> Reach {
-    let (wanted, position): (i64, fn(i64, u64) -> i64) = match point_in_time {
+    let wanted = match point_in_time {
         PointInTime::Newest => return Reach::Doubtful,
-        PointInTime::Revision(revision) => (revision, |revision, _| revision),
-        PointInTime::Time(at_ms) => (at_ms.cast_signed(), |_, taken_ms| taken_ms.cast_signed()),
+        PointInTime::Revision(revision) => revision,
+        PointInTime::Time(at_ms) => at_ms.cast_signed(),
     };
-    let end = |backup: &Backup| position(backup.revision, backup.taken_ms);
-    let restorable = || list.backups.iter().filter(|backup| !list.unrestorable.contains(&backup.id));
-    let start = |backup: &Backup| end(list.backups.iter().find(|base| base.id == backup.base).unwrap_or(backup));
-    if restorable().any(|backup| wanted <= end(backup) && start(backup) <= wanted) {
-        return Reach::Covers;
+    // Backups are compared in the unit of `wanted`.
+    let is_time = matches!(point_in_time, PointInTime::Time(_));
+    let position = |revision: i64, taken_ms: u64| if is_time { taken_ms.cast_signed() } else { revision };
+
+    let mut newest_end = None;
+    for backup in list.backups.iter().filter(|backup| !list.unrestorable.contains(&backup.id)) {
+        // An increment covers the span from its base. A full backup covers only its own point.
+        let base: &Backup = list.backups.iter().find(|base| base.id == backup.base).unwrap_or(backup);
+        let start = position(base.revision, base.taken_ms);
+        let end = position(backup.revision, backup.taken_ms);
+        if (start..=end).contains(&wanted) {
+            return Reach::Covers;
+        }
+        newest_end = newest_end.max(Some(end));
     }
-    if restorable().map(end).max().is_none_or(|newest| wanted < newest) {
+    if newest_end.is_none_or(|end| wanted < end) {
         return Reach::Doubtful;
     }
-    match list.tail.as_ref().is_some_and(|tail| wanted <= position(tail.revision, tail.taken_ms)) {
-        true => Reach::Covers,
-        false => Reach::EndsBefore,
-    }
+
+    let is_in_tail = list.tail.as_ref().is_some_and(|tail| wanted <= position(tail.revision, tail.taken_ms));
+    if is_in_tail { Reach::Covers } else { Reach::EndsBefore }
 }
 
-/// Says how to fill the placeholders among the words of a [`Location`], in parentheses. Empty if there is none.
+/// Explains the placeholders among the words of a [`Location`], in parentheses. Empty if there is none.
 fn placeholders_text(words: &[String]) -> String {
-    let note = |pair: &[String]| match (pair[0].as_str(), pair[1].strip_suffix(".wasm")) {
-        ("--from", Some(name)) if !name.starts_with('/') && !name.contains("://") => {
-            let export = Command::PluginExport { plugin: name, config_out: Some(&format!("{name}.json")) };
-            Some(format!("`{export}` writes the plugin's files"))
-        }
-        ("--credentials-file", _) => Some("--credentials-file is like the members' --plugin-credentials".to_owned()),
-        ("--files", _) => Some("DIR is the path in the members' --plugin-dirs".to_owned()),
-        ("--identity", _) => Some("--identity has the age secret key".to_owned()),
-        _ => None,
-    };
-    let mut notes: Vec<String> = words.chunks_exact(2).filter_map(note).collect();
+    let mut notes: Vec<String> =
+        words.chunks_exact(2).filter_map(|pair| placeholder_note(&pair[0], &pair[1])).collect();
     notes.dedup();
     if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) }
 }
 
-/// `cluster_name` gives the value of `--cluster` for a directory, whose path is empty for a plugin. It is needed
-/// for members of older builds.
+/// Says how to fill the placeholder in a flag's value. Returns `None` if the value has none.
+fn placeholder_note(flag: &str, value: &str) -> Option<String> {
+    match flag {
+        "--from" => {
+            let plugin = value.strip_suffix(".wasm")?;
+            let is_directory_or_url = plugin.starts_with('/') || plugin.contains("://");
+            if is_directory_or_url {
+                return None;
+            }
+            let export = Command::PluginExport { plugin, config_out: Some(&format!("{plugin}.json")) };
+            Some(format!("`{export}` writes the plugin's files"))
+        }
+        "--credentials-file" => {
+            Some("--credentials-file takes a file like the members' --plugin-credentials".to_owned())
+        }
+        "--files" => Some("DIR is the path in the members' --plugin-dirs".to_owned()),
+        "--identity" => Some("--identity takes the file with the age secret key".to_owned()),
+        _ => None,
+    }
+}
+
+/// Chooses the member whose backups most likely have the point in time, and builds the flags that read them.
+///
+/// `cluster_name` gives the value of `--cluster` for a directory, whose path is empty for a plugin. It is needed for
+/// members of older builds. `inspect` gives the installed revision of a plugin.
 fn hint(
     lists: &MemberBackupLists,
     point_in_time: PointInTime,
@@ -181,32 +223,44 @@ fn hint(
         let have_all_answered = lists.others.iter().all(|(_, answer)| answer.is_ok());
         return if have_all_answered { BackupsHint::NoBackups } else { BackupsHint::Unknown };
     };
-    let mut flags = match target.plugin.as_str() {
-        "" => vec![("--from", target.directory.clone())],
-        name => match inspect(name) {
-            Some(revision) if builtin::find(&revision.source).is_ok() => plugin_flags(name, revision),
-            // A built-in plugin of another release must be exported too.
-            Some(revision) => plugin_flags(name, PluginRevision { source: String::new(), ..revision }),
-            None => return BackupsHint::Unknown,
-        },
+
+    let mut flags = if target.plugin.is_empty() {
+        vec![("--from", target.directory.clone())]
+    } else {
+        let Some(mut revision) = inspect(&target.plugin) else { return BackupsHint::Unknown };
+        // A built-in plugin of another release must be exported too.
+        if builtin::find(&revision.source).is_err() {
+            revision.source.clear();
+        }
+        plugin_flags(&target.plugin, revision)
     };
-    // Other clusters may share the target, and `list` and `get` then ask no member for its id.
-    let name = list.lineage.first().map_or_else(|| cluster_name(&target.directory), |own| own.id);
+
+    // Other clusters may share the target, and `list` and `get` then ask no member for its ID.
+    let name = match list.lineage.first() {
+        Some(own) => own.id,
+        None => cluster_name(&target.directory),
+    };
     flags.push(("--cluster", format!("{name:x}")));
     if target.is_encrypted || backups.iter().any(|backup| backup.is_encrypted == Some(true)) {
         flags.push(("--identity", "FILE".to_owned()));
     }
+
     let reach = reach(list, point_in_time);
-    let others = answers(lists).filter(|(_, other)| reach != Reach::Covers && !other.backups.is_empty());
-    let directories = others.filter_map(|(_, other)| Some(other.target.as_ref()?.directory.clone()));
-    let others: BTreeSet<String> =
-        directories.filter(|other| !other.is_empty() && *other != target.directory).collect();
-    BackupsHint::Found(Location {
-        words: flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect(),
-        member: member.cloned(),
-        reach,
-        others: others.into_iter().collect(),
-    })
+    let others = if reach == Reach::Covers { Vec::new() } else { other_directories(lists, &target.directory) };
+    let words = flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+    BackupsHint::Found(Location { words, member: member.cloned(), reach, others })
+}
+
+/// Returns the members' directories that have backups, except `chosen`. They are sorted, and each comes once.
+fn other_directories(lists: &MemberBackupLists, chosen: &str) -> Vec<String> {
+    let mut directories = BTreeSet::new();
+    for (_, list) in answers(lists) {
+        let Some(target) = &list.target else { continue };
+        if !list.backups.is_empty() && !target.directory.is_empty() && target.directory != chosen {
+            directories.insert(target.directory.clone());
+        }
+    }
+    directories.into_iter().collect()
 }
 
 #[cfg(test)]
@@ -246,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_whose_backups_have_the_moment_names_the_directory() {
+    fn the_member_whose_backups_have_the_point_in_time_names_the_directory() {
         // A full backup and its increment. Times are ten times the revisions.
         let chain = |path: &str, first: i64, last: i64| {
             let backup = |revision: i64, base: String| Backup {
@@ -274,7 +328,7 @@ mod tests {
             (
                 15,
                 format!(
-                    "{others} /b. The backups end before that moment. Run `kuorum backup now --endpoints h:1`, and \
+                    "{others} /b. The backups end too early. Run `kuorum backup now --endpoints h:1`, and \
                      then read them"
                 ),
                 "/a",

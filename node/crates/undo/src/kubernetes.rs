@@ -2,13 +2,16 @@
 //! and how they return while controllers run.
 //!
 //! ```text
-//! moment   refuses a moment at which the deletion had begun
-//! copy     finds the keys in the source
-//! survey   compares them with the live cluster
-//! graph    decides which objects are left out
-//! order    decides the order of the writes
-//! review   checks the objects that a restore by prefix would write
+//! point_in_time  refuses a point in time at which the deletion had begun
+//! copy           finds the keys in the source
+//! survey         compares them with the live cluster
+//! graph          decides which objects are left out
+//! order          decides the order of the writes
+//! review         checks the objects that a restore by prefix would write
 //! ```
+//!
+//! The *scope* is the namespace or the CRD to restore. The *copy* holds its keys as they were. An object *returns* if
+//! the restore writes it back. An object is *terminating* if it has a deletionTimestamp.
 //!
 //! Values are written back byte for byte, so objects keep their UIDs and their owners. They are decoded only to decide.
 
@@ -112,17 +115,17 @@ struct Path<'a> {
 }
 
 impl Scope {
-    /// The key of a cluster-scoped object.
+    /// Returns the key of a cluster-scoped object.
     fn key_of(&self, resource: &str, name: &str) -> Bytes {
         [&self.root[..], resource.as_bytes(), b"/", name.as_bytes()].concat().into()
     }
 
-    /// The key of the Namespace or the CustomResourceDefinition.
+    /// Returns the key of the Namespace or the CustomResourceDefinition.
     fn key(&self) -> Bytes {
         self.key_of(self.kind.resource(), &self.name)
     }
 
-    /// The command that deletes it, with all its objects.
+    /// Returns the command that deletes the scope, with all its objects.
     pub(super) fn delete_command(&self) -> Command<'_> {
         match self.kind {
             ScopeKind::Namespace => Command::DeleteNamespace { name: &self.name },
@@ -137,7 +140,7 @@ impl Scope {
         }
     }
 
-    /// The keys that may be of its objects.
+    /// Returns the keys to search for the scope's objects: one resource for a CRD, and all keys for a namespace.
     fn searched_keys(&self) -> Selection {
         match (self.kind, self.name.split_once('.')) {
             (ScopeKind::Definition, Some((plural, group))) => self.all_of(&format!("{group}/{plural}")),
@@ -145,45 +148,57 @@ impl Scope {
         }
     }
 
-    /// Whether a key of [`Self::searched_keys`] is of one of its objects.
-    fn has(&self, path: &Path<'_>) -> bool {
+    /// Returns whether an object among [`Self::searched_keys`] belongs to the scope.
+    fn contains(&self, path: &Path<'_>) -> bool {
         self.kind == ScopeKind::Definition || path.namespace == Some(&self.name)
     }
 
-    /// All keys of the API server.
+    /// Returns all keys of the API server.
     pub(super) fn all_keys(&self) -> Selection {
         Selection::prefix(self.root.clone())
     }
 
-    /// The keys of a resource in all namespaces.
+    /// Returns the keys of a resource in all namespaces.
     fn all_of(&self, resource: &str) -> Selection {
         Selection::prefix(self.key_of(resource, ""))
     }
 
-    /// The keys of its objects of one resource.
-    fn own(&self, resource: &str) -> Selection {
+    /// Returns the keys of the scope's objects of one resource.
+    fn objects_of(&self, resource: &str) -> Selection {
         match self.kind {
             ScopeKind::Namespace => Selection::prefix(self.key_of(resource, &format!("{}/", self.name))),
             ScopeKind::Definition => self.all_of(resource),
         }
     }
 
-    /// Splits a key. Returns `None` if it is not an object's.
-    ///
-    /// The resource has two segments if the first is an API group, which has a dot, or is `services`. Names have no
-    /// slash.
+    /// Splits a key of the form `ROOT/RESOURCE/[NAMESPACE/]NAME`. Returns `None` if it is not an object's key.
     fn path<'a>(&self, key: &'a [u8]) -> Option<Path<'a>> {
-        let path = str::from_utf8(key.strip_prefix(&self.root[..])?).ok()?;
-        let (first, rest) = path.split_once('/')?;
-        let rest = if first.contains('.') || first == "services" { rest.split_once('/')?.1 } else { rest };
+        let below_root = key.strip_prefix(&self.root[..])?;
+        let path = str::from_utf8(below_root).ok()?;
+
+        // The resource has two segments if the first is an API group, which has a dot, or is `services`.
+        let (first, mut rest) = path.split_once('/')?;
+        if first.contains('.') || first == "services" {
+            rest = rest.split_once('/')?.1;
+        }
         let resource = &path[..path.len() - rest.len() - 1];
-        let (namespace, name) = rest.split_once('/').map_or((None, rest), |(namespace, name)| (Some(namespace), name));
-        (!name.is_empty() && !name.contains('/')).then_some(Path { resource, namespace, name })
+
+        let (namespace, name) = match rest.split_once('/') {
+            Some((namespace, name)) => (Some(namespace), name),
+            None => (None, rest),
+        };
+        if name.is_empty() || name.contains('/') {
+            return None;
+        }
+        Some(Path { resource, namespace, name })
     }
 
-    /// The key of the CustomResourceDefinition that a resource has if it is a custom one.
+    /// Returns the key of the CRD that would define a resource. `None` if the resource has no API group in its key.
     fn definition_key(&self, resource: &str) -> Option<Bytes> {
-        let (group, plural) = resource.split_once('/').filter(|(group, _)| group.contains('.'))?;
+        let (group, plural) = resource.split_once('/')?;
+        if !group.contains('.') {
+            return None;
+        }
         Some(self.key_of(DEFINITIONS, &format!("{plural}.{group}")))
     }
 }
@@ -191,27 +206,30 @@ impl Scope {
 /// Copies the Namespace or the CRD, its objects and the definitions of their resources, in key order.
 pub(super) fn copy(source: &Source<'_>, scope: &Scope, to: &mut SpoolWriter) -> Result<()> {
     let mut progress = Progress::new("reading the past keys", 0);
-    let mut ranges = KeyRanges::default();
 
+    // The first pass reads only keys, to find the resources of which the scope has objects.
+    let mut ranges = KeyRanges::default();
     ranges.insert(KeyRange::One(&scope.key()));
     for kv in source.scan(scope.searched_keys().range(), Fields::KeysOnly) {
         let key = kv?.key;
         progress.add(key.len() as u64);
-        if let Some(path) = scope.path(&key).filter(|path| scope.has(path) && !ranges.contains(&key)) {
-            ranges.insert(scope.own(path.resource).range());
+        let Some(path) = scope.path(&key) else { continue };
+        if scope.contains(&path) && !ranges.contains(&key) {
+            ranges.insert(scope.objects_of(path.resource).range());
             if let Some(definition) = scope.definition_key(path.resource) {
                 ranges.insert(KeyRange::One(&definition));
             }
         }
     }
+
     for kv in ranges.iter().flat_map(|range| source.scan(range, Fields::All)) {
         let kv = kv?;
         progress.add(kv.value.len() as u64);
-        // Another API server may keep its objects below this one's prefix.
-        let is_foreign = |path: &Path<'_>| {
-            Object::decode(&kv.value).is_some_and(|object| object.namespace != path.namespace.unwrap_or_default())
-        };
-        if scope.path(&kv.key).is_some_and(|path| !is_foreign(&path)) {
+        let Some(path) = scope.path(&kv.key) else { continue };
+        // Another API server may keep its objects below this one's prefix. Their keys then name the wrong namespace.
+        let namespace = path.namespace.unwrap_or_default();
+        let is_foreign = Object::decode(&kv.value).is_some_and(|object| object.namespace != namespace);
+        if !is_foreign {
             to.push(&kv)?;
         }
     }

@@ -1,11 +1,13 @@
 //! `kuorum keys log`: the changes of keys by time and prefix, each with the command that undoes exactly it. Which of
 //! them was a mistake is for the user to say.
+//!
+//! A *row*, or [`LogEntry`], is a burst of writes: all of one kind, below one prefix, within a span of revisions.
 
 mod archived;
 mod live;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
@@ -26,10 +28,13 @@ use super::cluster::Cluster;
 use super::command::CommandLine;
 use super::source::{Warnings, is_unimplemented};
 
-const SEVERAL_ROWS: &str = "Undo several rows one by one, the newest first. For one plan, give their lowest \
-    --revision, their highest --through, a --prefix that has all, and --keep-new. If the rows differ in kind, leave \
-    out --puts and --deletes.";
-const UNCERTAIN_ROWS: &str = "An uncertain row was written somewhere between its two times. Its revisions are exact.";
+const SEVERAL_ROWS: &str = "Undo several rows one by one, the newest first. To undo them in one command, give their \
+    lowest --revision, their highest --through, a --prefix that covers all their keys, and --keep-new. If they mix \
+    puts and deletes, leave out --puts and --deletes.";
+const UNCERTAIN_ROWS: &str =
+    "An uncertain row was written at some point between its TIME and UNTIL. Its revisions are exact.";
+/// Stands in place of the command for a row whose keys had a lease.
+const LEASED_ROW: &str = "(these keys had a lease and may have expired; they can't be restored)";
 
 #[derive(Args, Debug)]
 pub(crate) struct LogArgs {
@@ -44,7 +49,7 @@ pub(crate) struct LogArgs {
     /// Show this many of the newest rows.
     #[arg(long, value_name = "N", default_value = "20", value_parser = positive)]
     limit: u64,
-    /// The directory for the scratch data of --from (default: the system's temporary directory).
+    /// The directory in which --from is restored (default: the system's temporary directory).
     #[arg(long, value_name = "DIR")]
     work_dir: Option<PathBuf>,
     /// The output format.
@@ -66,7 +71,7 @@ struct Query {
 }
 
 struct Log {
-    /// The newest first.
+    /// The rows, the newest first.
     entries: Vec<LogEntry>,
     /// Whether `--limit` has left out entries.
     has_more: bool,
@@ -81,32 +86,41 @@ struct End {
     /// Writes up to this revision are not listed. 0 if the history is whole.
     compact_revision: i64,
     oldest_ms: u64,
-    /// For people. It ends with `next`.
+    /// The last line of the table, which says where the history begins. It ends with the command in `next`.
     text: String,
     /// The command that reads earlier writes from backups.
     next: Option<CommandLine>,
 }
 
+/// Runs `kuorum keys log`, on the archive that `--from` names, or else on the live history.
 pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()> {
-    let LogArgs { since, deletes, limit, work_dir, archive, .. } = arguments;
-    let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
-    let query = Query { keys: arguments.keys.resolve()?, since: *since, is_deletes_only: *deletes, limit };
-    arguments::check_work_dir(work_dir.as_deref())?;
-    arguments::refuse_idle_work_dir(work_dir.as_deref(), archive)?;
-    let (line, warnings) = (&invocation.line, &Warnings::default());
+    let query = Query {
+        keys: arguments.keys.resolve()?,
+        since: arguments.since,
+        is_deletes_only: arguments.deletes,
+        limit: usize::try_from(arguments.limit).unwrap_or(usize::MAX),
+    };
+    let work_dir = arguments.work_dir.as_deref();
+    arguments::check_work_dir(work_dir)?;
+    arguments::refuse_idle_work_dir(work_dir, &arguments.archive)?;
+
+    let line = &invocation.line;
+    let warnings = &Warnings::default();
     let source = ArchiveSource {
-        flags: archive,
+        flags: &arguments.archive,
         point_in_time: PointInTime::Newest,
-        work_dir: work_dir.as_deref(),
+        work_dir,
         live_cluster: None,
         warnings,
     };
     let log = match source.with_history(|history| archived::read(history, &query, line, warnings))? {
         Some(log) => log,
         None => {
-            live::read(&Cluster::open(&arguments.connection, invocation)?, &query, line).map_err(explain_missing)?
+            let cluster = Cluster::open(&arguments.connection, invocation)?;
+            live::read(&cluster, &query, line).map_err(explain_unimplemented)?
         }
     };
+
     match arguments.output {
         OutputFormat::Table => log.print(&query),
         OutputFormat::Json => output::json(&log.json(&query.keys, warnings)),
@@ -114,32 +128,43 @@ pub(super) fn execute(arguments: &LogArgs, invocation: &Invocation) -> Result<()
     Ok(())
 }
 
-fn explain_missing(error: anyhow::Error) -> anyhow::Error {
-    match is_unimplemented(&error) {
-        true => {
-            anyhow!("the member is an etcd or an older Kuorum, and lacks the calls for log: name an upgraded member")
-        }
-        false => error,
+/// Replaces the gRPC error of a server that has no log with advice. Returns any other error unchanged.
+fn explain_unimplemented(error: anyhow::Error) -> anyhow::Error {
+    if !is_unimplemented(&error) {
+        return error;
     }
+    anyhow!(
+        "the member is an etcd or an older Kuorum, and does not support `kuorum keys log`: name an upgraded member \
+         in --endpoints"
+    )
 }
 
-/// Takes turns between the entries that have ended last and those that have begun last. By their ends alone, steady
-/// traffic would crowd out all else. Returns whether any entry went.
+/// Keeps the `limit` newest entries, sorted by their last revision, the newest first. Returns whether any was removed.
+///
+/// It picks in turn the entry that ended last and the entry that began last. If only the ends counted, steady traffic
+/// would crowd out all other rows.
 fn keep_newest(entries: &mut Vec<LogEntry>, limit: usize) -> bool {
     let has_more = entries.len() > limit;
     entries.sort_by_key(|entry| Reverse(entry.last_revision));
-    let mut by_start = Vec::from_iter(0..entries.len());
-    by_start.sort_by_key(|at| Reverse(entries[*at].first_revision));
-    let mut seen = HashSet::new();
-    let turns = by_start.into_iter().enumerate().flat_map(|(by_end, by_start)| [by_end, by_start]);
-    let kept = BTreeSet::from_iter(turns.filter(|at| seen.insert(*at)).take(limit));
-    *entries = kept.into_iter().map(|at| entries[at].clone()).collect();
+    let mut indexes_by_start: Vec<usize> = (0..entries.len()).collect();
+    indexes_by_start.sort_by_key(|index| Reverse(entries[*index].first_revision));
+
+    let mut kept = BTreeSet::new();
+    for (index_by_end, index_by_start) in indexes_by_start.into_iter().enumerate() {
+        for index in [index_by_end, index_by_start] {
+            if kept.len() < limit {
+                kept.insert(index);
+            }
+        }
+    }
+
+    *entries = kept.into_iter().map(|index| entries[index].clone()).collect();
     has_more
 }
 
 impl Log {
-    /// `None` for keys with a lease, which no restore writes.
-    fn command(&self, keys: &Selection, entry: &LogEntry) -> Option<String> {
+    /// Returns the command that undoes a row. `None` for keys with a lease, which no restore writes.
+    fn undo_command(&self, keys: &Selection, entry: &LogEntry) -> Option<String> {
         let kinds = match Kind::of(entry) {
             Kind::Leased => return None,
             Kind::Deletes => WriteKinds::Deletes,
@@ -147,11 +172,10 @@ impl Log {
             Kind::Both => WriteKinds::Both,
         };
         let keys = match keys {
-            Selection::Prefix { .. } if entry.created + entry.changed + entry.deleted > 1 => {
-                Keys::Below(&entry.common_prefix)
-            }
+            Selection::Prefix { .. } if write_count(entry) > 1 => Keys::Below(&entry.common_prefix),
             Selection::Key(_) | Selection::Prefix { .. } => Keys::One(&entry.common_prefix),
         };
+
         let restore = KeysRestore {
             keys,
             point: PastPoint::Revision(entry.first_revision - 1),
@@ -163,93 +187,126 @@ impl Log {
         Some(Command::KeysRestore(restore).to_string())
     }
 
+    /// Prints the rows as a table, the oldest first, with the notes that explain them.
     fn print(&self, query: &Query) {
         if self.has_more {
             let advice = if query.is_deletes_only { "" } else { ", or pass --deletes" };
             output::line(&format!("There are more rows: raise --limit, or name a longer --prefix{advice}."));
         }
-        let mut entries = Vec::from_iter(&self.entries);
-        entries.sort_by_key(|entry| entry.first_revision);
-        if entries.is_empty() {
-            let since = query.since.map_or_else(String::new, |since| format!(" since {}", date::exact(since)));
+
+        if self.entries.is_empty() {
+            let since = query.since.map(|since| format!(" since {}", date::exact(since))).unwrap_or_default();
             let kind = if query.is_deletes_only { "delete" } else { "write" };
             output::line(&format!("The log has no {kind} of these keys{since}."));
         } else {
-            let headings = ["TIME", "UNTIL", "REVISIONS", "CREATED", "CHANGED", "DELETED", "KEYS"].map(str::to_owned);
-            let rows = std::iter::once(headings.to_vec()).chain(entries.iter().copied().map(row));
-            let lines = output::table_lines(rows.collect());
-            output::line(&lines[0]);
-            for (entry, line) in entries.iter().zip(&lines[1..]) {
-                output::line(line);
-                let leased = || "(these had a lease, as in an expiry, and can't return)".to_owned();
-                output::line(&format!("  {}", self.command(&query.keys, entry).unwrap_or_else(leased)));
-            }
+            self.print_table(&query.keys);
             output::line("Each command prints the plan that undoes its row.");
         }
-        if entries.len() > 1 {
+
+        if self.entries.len() > 1 {
             output::line(SEVERAL_ROWS);
         }
-        if entries.iter().any(|entry| entry.uncertainty_ms > 0) {
+        if self.entries.iter().any(|entry| entry.uncertainty_ms > 0) {
             output::line(UNCERTAIN_ROWS);
         }
         output::line(&self.end.text);
         output::warn(&self.warnings);
     }
 
+    /// Prints the headings, and each row with the command that undoes it.
+    fn print_table(&self, keys: &Selection) {
+        let mut entries: Vec<&LogEntry> = self.entries.iter().collect();
+        entries.sort_by_key(|entry| entry.first_revision);
+
+        let headings = ["TIME", "UNTIL", "REVISIONS", "CREATED", "CHANGED", "DELETED", "KEYS"].map(str::to_owned);
+        let mut rows = vec![headings.to_vec()];
+        rows.extend(entries.iter().copied().map(table_cells));
+        let lines = output::table_lines(rows);
+
+        output::line(&lines[0]);
+        for (entry, line) in entries.iter().zip(&lines[1..]) {
+            output::line(line);
+            let command = self.undo_command(keys, entry);
+            output::line(&format!("  {}", command.as_deref().unwrap_or(LEASED_ROW)));
+        }
+    }
+
+    /// Returns the whole log as JSON. Its `command` undoes the row with the most deletes, or the newest of several.
     fn json(&self, keys: &Selection, source_warnings: &Warnings) -> Value {
-        let time = |at_ms: u64| (at_ms > 0).then(|| date::exact(at_ms));
-        let entry = |entry: &LogEntry| {
-            json!({
-                "first_revision": entry.first_revision,
-                "last_revision": entry.last_revision,
-                "first_time": time(entry.first_ms),
-                "last_time": time(entry.last_ms),
-                "earliest_time": time(earliest_ms(entry)),
-                "uncertain": entry.uncertainty_ms > 0,
-                "created": entry.created,
-                "changed": entry.changed,
-                "deleted": entry.deleted,
-                "common_prefix": key_text(&entry.common_prefix),
-                "leased": entry.is_leased,
-                "command": self.command(keys, entry),
-            })
-        };
+        let entries: Vec<Value> = self.entries.iter().map(|entry| self.entry_json(keys, entry)).collect();
         let deletes = self.entries.iter().filter(|entry| entry.deleted > 0 && !entry.is_leased);
         let largest_delete = deletes.rev().max_by_key(|entry| entry.deleted);
+        let warnings = [source_warnings.to_vec(), self.warnings.clone()].concat();
         json!({
-            "entries": Vec::from_iter(self.entries.iter().map(entry)),
+            "entries": entries,
             "more": self.has_more,
             "compact_revision": self.end.compact_revision,
-            "oldest_time": time(self.end.oldest_ms),
-            "command": largest_delete.and_then(|entry| self.command(keys, entry)),
+            "oldest_time": known_time(self.end.oldest_ms),
+            "command": largest_delete.and_then(|entry| self.undo_command(keys, entry)),
             "earlier_command": self.end.next.as_ref().map(ToString::to_string),
-            "warnings": ([source_warnings.to_vec(), self.warnings.clone()].concat()),
+            "warnings": warnings,
+        })
+    }
+
+    fn entry_json(&self, keys: &Selection, entry: &LogEntry) -> Value {
+        json!({
+            "first_revision": entry.first_revision,
+            "last_revision": entry.last_revision,
+            "first_time": known_time(entry.first_ms),
+            "last_time": known_time(entry.last_ms),
+            "earliest_time": known_time(earliest_ms(entry)),
+            "uncertain": entry.uncertainty_ms > 0,
+            "created": entry.created,
+            "changed": entry.changed,
+            "deleted": entry.deleted,
+            "common_prefix": key_text(&entry.common_prefix),
+            "leased": entry.is_leased,
+            "command": self.undo_command(keys, entry),
         })
     }
 }
 
-/// The earliest time at which a row may have begun. 0 if it is unknown.
+/// Formats a Unix time for JSON. Returns `None` for 0, which means unknown.
+fn known_time(at_ms: u64) -> Option<String> {
+    (at_ms > 0).then(|| date::exact(at_ms))
+}
+
+/// Returns the earliest time at which a row may have begun, or 0 if that is unknown.
 fn earliest_ms(entry: &LogEntry) -> u64 {
     entry.first_ms.saturating_sub(entry.uncertainty_ms)
 }
 
-fn row(entry: &LogEntry) -> Vec<String> {
-    let [first, last] = [earliest_ms(entry), entry.last_ms].map(|at_ms| match at_ms {
-        0 => "unknown".to_owned(),
-        _ => date::text(at_ms),
-    });
-    let mut until = match (first.split_once('T'), last.split_once('T')) {
-        _ if first == last => String::new(),
-        (Some((first_day, _)), Some((day, time))) if first_day == day => time.to_owned(),
-        _ => last.clone(),
-    };
+fn write_count(entry: &LogEntry) -> u64 {
+    entry.created + entry.changed + entry.deleted
+}
+
+/// Returns the cells of a row, in the order of the table's headings.
+fn table_cells(entry: &LogEntry) -> Vec<String> {
+    let first = time_cell(earliest_ms(entry));
+    let mut until = until_cell(&first, time_cell(entry.last_ms));
     if entry.uncertainty_ms > 0 {
         until += " (uncertain)";
     }
 
+    let wildcard = if write_count(entry) > 1 { "*" } else { "" };
+    let keys = format!("{}{wildcard}", key_text(&entry.common_prefix));
     let LogEntry { created, changed, deleted, .. } = *entry;
-    let keys = format!("{}{}", key_text(&entry.common_prefix), if created + changed + deleted > 1 { "*" } else { "" });
     vec![first, until, revisions_text(entry), created.to_string(), changed.to_string(), deleted.to_string(), keys]
+}
+
+fn time_cell(at_ms: u64) -> String {
+    if at_ms == 0 { "unknown".to_owned() } else { date::text(at_ms) }
+}
+
+/// Shortens a row's last time: to nothing if it equals the first, and to the time of day if the date is the same.
+fn until_cell(first: &str, last: String) -> String {
+    if first == last {
+        return String::new();
+    }
+    match (first.split_once('T'), last.split_once('T')) {
+        (Some((first_day, _)), Some((last_day, time))) if first_day == last_day => time.to_owned(),
+        _ => last,
+    }
 }
 
 fn revisions_text(&LogEntry { first_revision, last_revision, .. }: &LogEntry) -> String {

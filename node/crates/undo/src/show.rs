@@ -34,7 +34,7 @@ pub(crate) struct ListArgs {
 pub(crate) struct GetArgs {
     #[command(flatten)]
     keys: KeyFlags,
-    /// Write the exact bytes of one key's value, to a file or a pipe. Otherwise a value that is not text is shown as
+    /// Write the exact bytes of one key's value to a file or a pipe. Without this flag, a binary value is shown as
     /// hex:00ff.
     #[arg(long)]
     raw: bool,
@@ -46,103 +46,125 @@ pub(crate) struct GetArgs {
 pub(crate) struct DiffArgs {
     #[command(flatten)]
     keys: KeyFlags,
-    /// Show the values too.
+    /// Show the old and the new value of each key.
     #[arg(long)]
     values: bool,
     #[command(flatten)]
     past: PastFlags,
 }
 
+/// Runs `kuorum keys list`, which prints the keys and their metadata.
 pub(super) fn list(ListArgs { keys, limit, past }: &ListArgs, invocation: &Invocation) -> Result<()> {
     let selection = keys.resolve()?;
-    read(past, invocation, |source| {
+    with_source(past, invocation, |source| {
         let mut keys = Cursor::new(source.scan(selection.range(), Fields::All))?;
-        let mut printer = begin(source, past.output);
-        let mut progress = progress("reading");
-        let mut count = 0;
-        let mut bytes = 0;
+        let mut printer = begin_output(source, past.output);
+        let mut progress = progress_bar("reading");
         if past.output == OutputFormat::Table && keys.key().is_some() {
             printer.line(&format!("{:>12}  {:>10}  {:5}  KEY", "MOD REVISION", "SIZE", "LEASE"));
         }
+
+        let mut count = 0;
+        let mut bytes = 0;
         while Some(count) != *limit
             && !printer.is_closed()
             && let Some(key) = keys.key().cloned()
             && let Some(kv) = keys.take(&key)?
         {
-            (count, bytes) = (count + 1, bytes + kv.value.len() as u64);
-            progress.iter_mut().for_each(|progress| progress.add(pair_bytes(&kv)));
-            let size = size_text(kv.value.len() as u64);
-            let lease = if kv.lease == 0 { "" } else { "yes" };
+            count += 1;
+            bytes += kv.value.len() as u64;
+            if let Some(progress) = &mut progress {
+                progress.add(pair_bytes(&kv));
+            }
+
             match past.output {
                 OutputFormat::Table => {
+                    let size = size_text(kv.value.len() as u64);
+                    let lease = if kv.lease == 0 { "" } else { "yes" };
                     printer.line(&format!("{:>12}  {size:>10}  {lease:5}  {}", kv.mod_revision, key_text(&key)));
                 }
                 OutputFormat::Json => printer.item(&key_json(&kv)),
             }
         }
-        let has_more = keys.key().is_some();
-        let summary = match count {
-            0 => selection.none_at(source.revision()),
-            _ => format!("{}, {}{}", keys_text(count), size_text(bytes), if has_more { ", and more" } else { "" }),
-        };
         drop(progress);
-        end(printer, past.output, &json!({ "count": count, "more": has_more }), &summary)
+
+        let has_more = keys.key().is_some();
+        let summary = if count == 0 {
+            selection.none_at(source.revision())
+        } else {
+            let more = if has_more { ", and more" } else { "" };
+            format!("{}, {}{more}", keys_text(count), size_text(bytes))
+        };
+        end_output(printer, past.output, &json!({ "count": count, "more": has_more }), &summary)
     })
 }
 
+/// Runs `kuorum keys get`, which prints the keys and their values. Fails if there is no such key.
 pub(super) fn get(GetArgs { keys, raw, past }: &GetArgs, invocation: &Invocation) -> Result<()> {
     let selection = keys.resolve()?;
     if *raw && (past.output == OutputFormat::Json || !matches!(selection, Selection::Key(_))) {
-        bail!(UsageError("--raw writes the value of one KEY, and no JSON".to_owned()));
+        bail!(UsageError("--raw writes the value of one KEY: leave out --prefix and --output json".to_owned()));
     }
     if *raw && io::stdout().is_terminal() {
         bail!(UsageError("--raw does not write to a terminal: redirect the output to a file".to_owned()));
     }
-    read(past, invocation, |source| {
+
+    with_source(past, invocation, |source| {
         let mut keys = Cursor::new(source.scan(selection.range(), Fields::All))?;
         if keys.key().is_none() {
             bail!("{}; `kuorum keys log` shows when keys were deleted", selection.none_at(source.revision()));
         }
-        let mut printer = begin(source, past.output);
-        let mut progress = progress("reading");
+
+        let mut printer = begin_output(source, past.output);
+        let mut progress = progress_bar("reading");
         let mut count = 0;
         while !printer.is_closed()
             && let Some(key) = keys.key().cloned()
             && let Some(kv) = keys.take(&key)?
         {
             count += 1;
-            progress.iter_mut().for_each(|progress| progress.add(pair_bytes(&kv)));
+            if let Some(progress) = &mut progress {
+                progress.add(pair_bytes(&kv));
+            }
+
             match past.output {
                 OutputFormat::Table if *raw => printer.bytes(&kv.value),
                 OutputFormat::Table => {
                     printer.line(&key_text(&key));
                     printer.value("", &kv.value);
                 }
-                OutputFormat::Json => printer.item(&joined(key_json(&kv), value_json(&kv.value))),
+                OutputFormat::Json => printer.item(&merge_objects(key_json(&kv), value_json(&kv.value))),
             }
         }
-        end(printer, past.output, &json!({ "count": count }), "")
+        end_output(printer, past.output, &json!({ "count": count }), "")
     })
 }
 
+/// Runs `kuorum keys diff`, which compares the keys at an earlier point in time with the live keys.
 pub(super) fn diff(arguments: &DiffArgs, invocation: &Invocation) -> Result<()> {
     let past = &arguments.past;
     let selection = arguments.keys.resolve()?;
-    let point_in_time = arguments.past.earlier_point()?;
+    let point_in_time = past.earlier_point()?;
     refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
+
     let cluster = Cluster::open(&past.connection, invocation)?;
-    let compare = || compare(&Source::open(past, point_in_time, Some(&cluster))?, &cluster, &selection, arguments);
-    compare().map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &invocation.line))
+    Source::open(past, point_in_time, Some(&cluster))
+        .and_then(|source| compare(&source, &cluster, &selection, arguments))
+        .map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &invocation.line))
 }
 
+/// Prints each key whose value differs between `source` and the live cluster, and then the counts.
 fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, arguments: &DiffArgs) -> Result<()> {
     let format = arguments.past.output;
     let current = cluster.revision()?;
-    output::warn(origin::check(source, cluster, selection.range())?.map(|other| other.warning).as_slice());
+    if let Some(other_cluster) = origin::check(source, cluster, selection.range())? {
+        output::warn(&[other_cluster.warning]);
+    }
+
     let mut past = Cursor::new(source.scan(selection.range(), Fields::All))?;
     let mut live = Cursor::new(cluster.scan(selection.range(), ReadAt::Present(current), Fields::All))?;
-    let mut printer = begin(source, format);
-    let mut progress = progress("comparing");
+    let mut printer = begin_output(source, format);
+    let mut progress = progress_bar("comparing");
     let mut deleted = 0_u64;
     let mut changed = 0_u64;
     let mut created = 0_u64;
@@ -152,7 +174,10 @@ fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, argume
     {
         let then = past.take(&key)?;
         let now = live.take(&key)?;
-        progress.iter_mut().for_each(|progress| progress.add(then.iter().chain(&now).map(pair_bytes).sum()));
+        if let Some(progress) = &mut progress {
+            progress.add(then.as_ref().map_or(0, pair_bytes) + now.as_ref().map_or(0, pair_bytes));
+        }
+
         let (change, count) = match (&then, &now) {
             (Some(then), Some(now)) if then.value == now.value => {
                 unchanged += 1;
@@ -163,46 +188,67 @@ fn compare(source: &Source<'_>, cluster: &Cluster, selection: &Selection, argume
             (None, _) => ("created", &mut created),
         };
         *count += 1;
-        if format == OutputFormat::Json {
-            let side = |kv: &KeyValue| match arguments.values {
-                true => joined(metadata_json(kv), value_json(&kv.value)),
-                false => metadata_json(kv),
-            };
-            let then = then.as_ref().map(side);
-            let now = now.as_ref().map(side);
-            printer.item(&json!({ "key": key_text(&key), "change": change, "then": then, "now": now }));
-            continue;
-        }
-        let lease = if then.iter().chain(&now).any(|kv| kv.lease != 0) { "  (lease)" } else { "" };
-        printer.line(&format!("{change}  {}{lease}", key_text(&key)));
-        for (indent, kv) in [("  - ", then), ("  + ", now)].into_iter().filter(|_| arguments.values) {
-            kv.iter().for_each(|kv| printer.value(indent, &kv.value));
-        }
+        Difference { key: &key, change, then, now }.print(&mut printer, arguments);
     }
     drop(progress);
+
     let counts = json!({
         "current_revision": current, "deleted": deleted, "changed": changed, "created": created, "unchanged": unchanged,
     });
     let summary = format!(
         "By revision {current}: {deleted} deleted, {changed} changed, {created} created, {unchanged} unchanged"
     );
-    end(printer, format, &counts, &summary)
+    end_output(printer, format, &counts, &summary)
 }
 
-/// Runs a command that needs the cluster only for its history.
-fn read(past: &PastFlags, invocation: &Invocation, show: impl FnOnce(&Source<'_>) -> Result<()>) -> Result<()> {
+/// A key that was deleted, changed or created since the point in time.
+struct Difference<'a> {
+    key: &'a [u8],
+    change: &'static str,
+    then: Option<KeyValue>,
+    now: Option<KeyValue>,
+}
+
+impl Difference<'_> {
+    /// Prints the key as a JSON item or as a line. `--values` adds the old and the new value.
+    fn print(&self, printer: &mut Printer, arguments: &DiffArgs) {
+        let Self { key, change, then, now } = self;
+        if arguments.past.output == OutputFormat::Json {
+            let then = then.as_ref().map(|kv| version_json(kv, arguments));
+            let now = now.as_ref().map(|kv| version_json(kv, arguments));
+            printer.item(&json!({ "key": key_text(key), "change": change, "then": then, "now": now }));
+            return;
+        }
+
+        let has_lease = [then, now].into_iter().flatten().any(|kv| kv.lease != 0);
+        let lease = if has_lease { "  (lease)" } else { "" };
+        printer.line(&format!("{change}  {}{lease}", key_text(key)));
+        if arguments.values {
+            if let Some(then) = then {
+                printer.value("  - ", &then.value);
+            }
+            if let Some(now) = now {
+                printer.value("  + ", &now.value);
+            }
+        }
+    }
+}
+
+/// Opens the source that the flags name, and calls `show` with it. It connects to the cluster only without `--from`.
+fn with_source(past: &PastFlags, invocation: &Invocation, show: impl FnOnce(&Source<'_>) -> Result<()>) -> Result<()> {
     let point_in_time: PointInTime = past.point_in_time()?;
     refuse_idle_work_dir(past.work_dir.as_deref(), &past.archive)?;
     if past.archive.from.is_some() {
         return show(&Source::open(past, point_in_time, None)?);
     }
+
     let cluster = Cluster::open(&past.connection, invocation)?;
     let shown = Source::open(past, point_in_time, Some(&cluster)).and_then(|source| show(&source));
     shown.map_err(|error| source::point_to_backups(error, &cluster, point_in_time, &invocation.line))
 }
 
-/// Says which moment was chosen. That goes to standard error, so that standard output has only keys.
-fn begin(source: &Source<'_>, format: OutputFormat) -> Printer {
+/// Prints which point in time is read. For a table that goes to standard error, so that standard output has only keys.
+fn begin_output(source: &Source<'_>, format: OutputFormat) -> Printer {
     let mut printer = Printer::new();
     match format {
         OutputFormat::Table => output::say(&format!("At {source}:")),
@@ -214,30 +260,39 @@ fn begin(source: &Source<'_>, format: OutputFormat) -> Printer {
     printer
 }
 
-fn end(mut printer: Printer, format: OutputFormat, counts: &Value, summary: &str) -> Result<()> {
+/// Ends JSON with the fields of `counts`, and a table with `summary` on standard error.
+fn end_output(mut printer: Printer, format: OutputFormat, counts: &Value, summary: &str) -> Result<()> {
     if format == OutputFormat::Json {
         printer.close_array();
         printer.fields(counts);
         printer.close_object();
     }
     printer.flush()?;
+
     if format == OutputFormat::Table && !summary.is_empty() && !printer.is_closed() {
         output::say(summary);
     }
     Ok(())
 }
 
-/// A bar would be drawn across the keys, if they go to the terminal too.
-fn progress(step: &'static str) -> Option<Progress> {
-    (!io::stdout().is_terminal()).then(|| Progress::new(step, 0))
+/// Starts a progress bar. Returns `None` if the keys go to the terminal, since the bar would be drawn across them.
+fn progress_bar(step: &'static str) -> Option<Progress> {
+    if io::stdout().is_terminal() { None } else { Some(Progress::new(step, 0)) }
 }
 
+/// Returns the size of a key and its value together.
 pub(super) fn pair_bytes(kv: &KeyValue) -> u64 {
     (kv.key.len() + kv.value.len()) as u64
 }
 
 fn key_json(kv: &KeyValue) -> Value {
-    joined(json!({ "key": key_text(&kv.key) }), metadata_json(kv))
+    merge_objects(json!({ "key": key_text(&kv.key) }), metadata_json(kv))
+}
+
+/// Returns the metadata of a key's version as JSON, with the value if `--values` is given.
+fn version_json(kv: &KeyValue, arguments: &DiffArgs) -> Value {
+    let metadata = metadata_json(kv);
+    if arguments.values { merge_objects(metadata, value_json(&kv.value)) } else { metadata }
 }
 
 fn metadata_json(kv: &KeyValue) -> Value {
@@ -250,8 +305,11 @@ fn metadata_json(kv: &KeyValue) -> Value {
     })
 }
 
-/// The fields of two objects.
-fn joined(first: Value, second: Value) -> Value {
-    let fields = |object| if let Value::Object(fields) = object { fields } else { unreachable!("both are objects") };
-    Value::Object(fields(first).into_iter().chain(fields(second)).collect())
+/// Returns a JSON object with the fields of two objects.
+fn merge_objects(first: Value, second: Value) -> Value {
+    let (Value::Object(mut fields), Value::Object(more_fields)) = (first, second) else {
+        unreachable!("both are objects")
+    };
+    fields.extend(more_fields);
+    Value::Object(fields)
 }

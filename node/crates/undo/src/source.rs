@@ -28,21 +28,25 @@ use super::changes::{ChangeSorter, Span};
 use super::cluster::{self, Cluster, Fields, ReadAt};
 use super::command::CommandLine;
 
+/// The name of the cluster's own MVCC history in messages.
+const LIVE_HISTORY: &str = "the live history";
+/// The most versions of one key that are read.
 const VERSIONS_MAX: u32 = 1_000;
 /// A page of a scratch store ends at either bound.
 const PAGE_KEYS_MAX: usize = 4_096;
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Clocks that differ by less are not worth a word.
+/// A smaller difference between the member's clock and the local one causes no warning.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
+/// The keys as they were at one revision.
 pub(super) struct Source<'a> {
     keys: Keys<'a>,
     revision: i64,
     /// The time of the revision, if it is known.
     at_ms: Option<u64>,
-    /// How much earlier it may have been written.
+    /// How much earlier the revision may have been written.
     uncertainty_ms: u64,
-    /// For people.
+    /// The name of the source in messages.
     name: String,
     is_point_named: bool,
     pub(super) warnings: Warnings,
@@ -66,12 +70,13 @@ impl Warnings {
     }
 }
 
+/// The place that a [`Source`] reads from.
 enum Keys<'a> {
-    ArchivedChanges(&'a Cluster),
+    Live(&'a Cluster),
     Archive(Box<Archive>),
 }
 
-/// The error for a moment before the first one that the history knows.
+/// The error for a point in time before the first one that the history knows.
 #[derive(Debug)]
 pub(super) struct BeforeHistory;
 
@@ -84,30 +89,28 @@ impl fmt::Display for BeforeHistory {
 impl std::error::Error for BeforeHistory {}
 
 impl<'a> Source<'a> {
-    /// Opens what the flags name. Only `--from` does without a cluster.
+    /// Opens the source that the flags name. `cluster` may be `None` only with `--from`.
     pub(super) fn open(flags: &PastFlags, point_in_time: PointInTime, cluster: Option<&'a Cluster>) -> Result<Self> {
         let warnings = Warnings::default();
         let archive = flags.archive_source(point_in_time, cluster, &warnings).open()?;
-        let Some((archive, from)) = archive.zip(flags.archive.from.as_ref()) else {
-            return Self::history(cluster.expect("a command without --from has connected"), point_in_time, warnings);
+        let (Some(archive), Some(from)) = (archive, &flags.archive.from) else {
+            let cluster = cluster.expect("a command without --from has connected");
+            return Self::open_live(cluster, point_in_time, warnings);
         };
-        let revision = archive.revision;
-        let at_ms = archive.at_ms;
-        let name = from.display().to_string();
-        let is_point_named = point_in_time != PointInTime::Newest;
+
         Ok(Self {
+            revision: archive.revision,
+            at_ms: archive.at_ms,
             keys: Keys::Archive(Box::new(archive)),
-            revision,
-            at_ms,
             uncertainty_ms: 0,
-            name,
-            is_point_named,
+            name: from.display().to_string(),
+            is_point_named: point_in_time != PointInTime::Newest,
             warnings,
         })
     }
 
-    /// Opens what the flags name for the undo of a span. Backups or a snapshot are read by `sorter` at once, up to
-    /// where the live history begins.
+    /// Opens the source for undoing a span of revisions. With `--from`, `sorter` reads the archive's writes at once: to
+    /// the end of the span or, if later deletes matter, to where the live history begins.
     pub(super) fn of_span(
         flags: &PastFlags,
         span: Span,
@@ -115,74 +118,77 @@ impl<'a> Source<'a> {
         sorter: ChangeSorter,
     ) -> Result<(Self, ChangeSorter)> {
         let Some(from) = &flags.archive.from else {
-            return Ok((Self::open(flags, PointInTime::Revision(span.after), Some(cluster))?, sorter));
+            let source = Self::open(flags, PointInTime::Revision(span.after), Some(cluster))?;
+            return Ok((source, sorter));
         };
-        let compacted = find_point(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision);
+
+        let compacted = live_compact_revision(cluster)?;
         let through = if span.needs_later_deletes() { span.through.max(compacted) } else { span.through };
         let warnings = Warnings::default();
-        let source = flags.archive_source(PointInTime::Revision(span.through), Some(cluster), &warnings);
-        let read = source.with_history(|mut history| history.read(span.after, through, sorter))?;
+        let archive_source = flags.archive_source(PointInTime::Revision(span.through), Some(cluster), &warnings);
+        let read = archive_source.with_history(|mut history| history.read(span.after, through, sorter))?;
         let (sorter, archive) = read.expect("there is a --from");
         sorter.check_whole()?;
-        let keys = Keys::Archive(Box::new(archive.expect("a store had the span")));
-        let name = from.display().to_string();
-        Ok((
-            Self { keys, revision: span.after, at_ms: None, uncertainty_ms: 0, name, is_point_named: true, warnings },
-            sorter,
-        ))
+
+        let source = Self {
+            keys: Keys::Archive(Box::new(archive.expect("a store had the span"))),
+            revision: span.after,
+            at_ms: None,
+            uncertainty_ms: 0,
+            name: from.display().to_string(),
+            is_point_named: true,
+            warnings,
+        };
+        Ok((source, sorter))
     }
 
-    fn history(cluster: &'a Cluster, point_in_time: PointInTime, warnings: Warnings) -> Result<Self> {
+    /// Opens the cluster's own history at a point in time.
+    fn open_live(cluster: &'a Cluster, point_in_time: PointInTime, warnings: Warnings) -> Result<Self> {
         let MomentResponse { revision, at_ms, uncertainty_ms, .. } = match point_in_time {
             PointInTime::Time(at_ms) => revision_at(cluster, at_ms, &warnings)?,
-            PointInTime::Newest | PointInTime::Revision(_) => {
+            PointInTime::Newest => dated_revision(cluster, cluster.revision()?)?,
+            PointInTime::Revision(revision) => {
                 let current = cluster.revision()?;
-                let revision = if let PointInTime::Revision(revision) = point_in_time { revision } else { current };
                 if revision > current {
                     bail!("revision {revision} is in the future: the cluster is at revision {current}");
                 }
-                let found = find_point(cluster, MomentRequest { at_ms: 0, revision })?;
-                MomentResponse { revision, ..found.unwrap_or_default() }
+                dated_revision(cluster, revision)?
             }
         };
-        let at_ms = Some(at_ms).filter(|at_ms| *at_ms > 0);
-        let name = "the live history".to_owned();
-        let is_point_named = point_in_time != PointInTime::Newest;
+
         Ok(Self {
-            keys: Keys::ArchivedChanges(cluster),
+            keys: Keys::Live(cluster),
             revision,
-            at_ms,
+            at_ms: (at_ms > 0).then_some(at_ms),
             uncertainty_ms,
-            name,
-            is_point_named,
+            name: LIVE_HISTORY.to_owned(),
+            is_point_named: point_in_time != PointInTime::Newest,
             warnings,
         })
     }
 
-    /// False if the source's newest revision is read for want of `--time` and `--revision`.
+    /// Returns whether the user gave `--time` or `--revision`. Without them, the source's newest revision is read.
     pub(super) fn is_point_named(&self) -> bool {
         self.is_point_named
     }
 
-    /// The revision up to which the source's history is compacted. Below 1 if it is whole.
+    /// Returns the revision up to which the source's history is compacted. It is below 1 if nothing is compacted.
     pub(super) fn compacted(&self) -> Result<i64> {
-        Ok(match &self.keys {
-            Keys::ArchivedChanges(cluster) => {
-                find_point(cluster, MomentRequest::default())?.map_or(0, |found| found.compact_revision)
-            }
-            Keys::Archive(archive) => archive.store.compacted().0,
-        })
+        match &self.keys {
+            Keys::Live(cluster) => live_compact_revision(cluster),
+            Keys::Archive(archive) => Ok(archive.store.compacted().0),
+        }
     }
 
-    /// The live history at a revision that is not checked, and may never be read. It has the name of `--from`.
+    /// Returns the live history at `revision`, without checking that the revision exists. This is for a caller that may
+    /// never read it. Messages call it by the name of `--from`, if that is given.
     pub(super) fn unread(cluster: &'a Cluster, revision: i64, flags: &PastFlags) -> Self {
-        let name = flags
-            .archive
-            .from
-            .as_ref()
-            .map_or_else(|| "the live history".to_owned(), |from| from.display().to_string());
+        let name = match &flags.archive.from {
+            Some(from) => from.display().to_string(),
+            None => LIVE_HISTORY.to_owned(),
+        };
         Self {
-            keys: Keys::ArchivedChanges(cluster),
+            keys: Keys::Live(cluster),
             revision,
             at_ms: None,
             uncertainty_ms: 0,
@@ -196,10 +202,10 @@ impl<'a> Source<'a> {
         self.revision
     }
 
-    /// The revision that [`Self::scan`] reads. It is a later one if backups were read for a span.
+    /// Returns the revision that [`Self::scan`] reads. It is a later one if backups were read for a span.
     pub(super) fn scanned_revision(&self) -> i64 {
         match &self.keys {
-            Keys::ArchivedChanges(_) => self.revision,
+            Keys::Live(_) => self.revision,
             Keys::Archive(archive) => archive.revision,
         }
     }
@@ -208,30 +214,31 @@ impl<'a> Source<'a> {
         &self.name
     }
 
-    /// The cluster that backups or a snapshot are of. `None` for the live history.
+    /// Returns the cluster that the backups or the snapshot were taken from. `None` for the live history.
     pub(super) fn origin(&self) -> Option<&Origin> {
         match &self.keys {
-            Keys::ArchivedChanges(_) => None,
+            Keys::Live(_) => None,
             Keys::Archive(archive) => Some(&archive.origin),
         }
     }
 
+    /// Reads the keys of a range in key order, page by page.
     pub(super) fn scan(&self, range: KeyRange<'_>, fields: Fields) -> Box<dyn Iterator<Item = Result<KeyValue>> + '_> {
         match &self.keys {
-            Keys::ArchivedChanges(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
+            Keys::Live(cluster) => Box::new(cluster.scan(range, ReadAt::Revision(self.revision), fields)),
             Keys::Archive(archive) => Box::new(scan_store(&archive.store, range, archive.revision, fields)),
         }
     }
 
-    /// The puts and deletes of a key up to the source's revision, the newest first. Early ones may be missing.
+    /// Returns the puts and deletes of a key up to the source's revision, the newest first. Old ones may be missing.
     pub(super) fn versions(&self, key: &[u8]) -> Result<Vec<Event>> {
         self.versions_through(key, self.revision)
     }
 
-    /// Like [`Self::versions`], up to a later revision.
+    /// Returns the puts and deletes of a key up to `revision`, the newest first. Old ones may be missing.
     pub(super) fn versions_through(&self, key: &[u8], revision: i64) -> Result<Vec<Event>> {
         match &self.keys {
-            Keys::ArchivedChanges(cluster) => live_versions(cluster, key, revision),
+            Keys::Live(cluster) => live_versions(cluster, key, revision),
             Keys::Archive(archive) if revision < archive.store.compacted().0 => Err(BeforeHistory.into()),
             Keys::Archive(archive) => {
                 let versions = archive.store.versions(key, Some(Revision(revision)), VERSIONS_MAX as usize);
@@ -240,9 +247,9 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The fields that every command's JSON begins with.
+    /// Returns the fields that every command's JSON begins with.
     pub(super) fn json(&self) -> Value {
-        let from = self.origin().map(|_| &self.name);
+        let from = if self.origin().is_some() { Some(&self.name) } else { None };
         json!({ "revision": self.revision, "time": self.at_ms.map(date::exact), "from": from })
     }
 }
@@ -259,23 +266,25 @@ impl fmt::Display for Source<'_> {
     }
 }
 
-/// Like [`Source::versions`], for the live history. Revision 0 stands for the current one.
+/// Returns the puts and deletes of a key in the live history up to `revision`, the newest first. Revision 0 stands for
+/// the current one.
 pub(super) fn live_versions(cluster: &Cluster, key: &[u8], revision: i64) -> Result<Vec<Event>> {
     let request = HistoryRequest { key: Bytes::copy_from_slice(key), revision, limit: VERSIONS_MAX };
     let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
     Ok(cluster.call(async |service| client(service).history(request.clone()).await)?.events)
 }
 
-/// Whether the server lacks the call: it is an etcd, or of an older release.
+/// Returns whether the server does not implement the call, because it is etcd or an older release.
 pub(super) fn is_unimplemented(error: &anyhow::Error) -> bool {
     cluster::refusal(error).is_some_and(|status| status.code() == Code::Unimplemented)
 }
 
+/// Asks the member for the revision at a time, or the time of a revision, and for the bounds of its history.
 pub(super) fn point_in_time(cluster: &Cluster, request: MomentRequest) -> Result<MomentResponse> {
     cluster.call(async |service| KeysClient::new(service).moment(request).await)
 }
 
-/// Like [`point_in_time`], but returns `None` if the server lacks the call.
+/// Calls [`point_in_time`]. Returns `None` if the server does not implement that call.
 pub(super) fn find_point(cluster: &Cluster, request: MomentRequest) -> Result<Option<MomentResponse>> {
     match point_in_time(cluster, request) {
         Err(error) if is_unimplemented(&error) => Ok(None),
@@ -283,13 +292,28 @@ pub(super) fn find_point(cluster: &Cluster, request: MomentRequest) -> Result<Op
     }
 }
 
-/// Finds the newest revision that is known to have existed at a time.
+/// Returns the revision up to which the live history is compacted. It is 0 if the server can't report it.
+fn live_compact_revision(cluster: &Cluster) -> Result<i64> {
+    let found = find_point(cluster, MomentRequest::default())?;
+    Ok(found.map_or(0, |found| found.compact_revision))
+}
+
+/// Returns a revision with the time at which it was written. The time is 0 if the server can't report it.
+fn dated_revision(cluster: &Cluster, revision: i64) -> Result<MomentResponse> {
+    let found = find_point(cluster, MomentRequest { at_ms: 0, revision })?;
+    Ok(MomentResponse { revision, ..found.unwrap_or_default() })
+}
+
+/// Finds the newest revision that is known to have existed at a time. Fails with [`BeforeHistory`] if there is none.
 fn revision_at(cluster: &Cluster, at_ms: u64, warnings: &Warnings) -> Result<MomentResponse> {
-    let Some(found) = find_point(cluster, MomentRequest { at_ms: at_ms.max(1), revision: 0 })? else {
+    // In the request, 0 would mean that no time is given.
+    let request = MomentRequest { at_ms: at_ms.max(1), revision: 0 };
+    let Some(found) = find_point(cluster, request)? else {
         bail!(
             "the server is an etcd or an older release of Kuorum, and can't find the revision of a time: use --revision"
         );
     };
+
     let skew_ms = found.now_ms.abs_diff(unix_ms());
     if skew_ms > CLOCK_SKEW_MS_MAX {
         warnings.add(format!("the member's clock differs from this machine's by {}", time_text(skew_ms / 1_000)));
@@ -300,6 +324,7 @@ fn revision_at(cluster: &Cluster, at_ms: u64, warnings: &Warnings) -> Result<Mom
     if found.revision == 0 {
         return Err(BeforeHistory.into());
     }
+
     if found.uncertain_revision > found.revision.max(found.compact_revision) {
         warnings.add(format!(
             "the member does not know exactly when it wrote {}, which may be older than {}; see kuorum keys log",
@@ -314,12 +339,13 @@ pub(super) fn revisions_text(first: i64, last: i64) -> String {
     if first == last { format!("revision {first}") } else { format!("revisions {first} to {last}") }
 }
 
-/// Whether the live history does not reach back to the moment.
+/// Returns whether an error means that the history does not reach back to the point in time.
 pub(super) fn is_too_old(error: &anyhow::Error) -> bool {
     error.is::<BeforeHistory>() || cluster::refusal(error).is_some_and(cluster::is_compacted)
 }
 
-/// Turns an error for which [`is_too_old`] holds into one with the command that reads the backups.
+/// Turns an error for which [`is_too_old`] holds into one with the command that reads the backups. Returns any other
+/// error unchanged.
 pub(super) fn point_to_backups(
     error: anyhow::Error,
     cluster: &Cluster,
@@ -329,6 +355,7 @@ pub(super) fn point_to_backups(
     if !is_too_old(&error) {
         return error;
     }
+
     let (problem, line) = match point_in_time {
         PointInTime::Revision(revision) => {
             (format!("revision {revision} is compacted"), line.without(&["--time"]).with("--revision", revision))
@@ -337,50 +364,64 @@ pub(super) fn point_to_backups(
             let time = date::exact(at_ms);
             (format!("the history at {time} is compacted or unknown"), line.with("--time", time))
         }
-        PointInTime::Newest => return anyhow!("a compaction has overtaken the read: run the command again"),
+        PointInTime::Newest => return anyhow!("the revision was compacted while it was read: run the command again"),
     };
-    let begins = match find_point(cluster, MomentRequest::default()).ok().flatten() {
-        Some(MomentResponse { compact_revision, oldest_ms, .. }) if oldest_ms > 0 => {
-            format!(
-                " The history has revision {} on, and times from {}.",
-                compact_revision.max(1),
-                date::exact(oldest_ms)
-            )
-        }
-        Some(found) => format!(" The history has revision {} on.", found.compact_revision.max(1)),
-        None => String::new(),
-    };
-    // The user has not seen a plan from that source.
+    let history_start = history_start_text(cluster);
+
+    // The user has not seen a plan from the backups yet.
     let line = line.without(&["--yes"]);
-    anyhow!("{problem}.{begins} {}", BackupsHint::of(cluster, point_in_time).advice(&line))
+    let advice = BackupsHint::of(cluster, point_in_time).advice(&line);
+    anyhow!("{problem}.{history_start} {advice}")
 }
 
+/// Says where the live history begins, as a sentence after a space. Empty if the server does not report it.
+fn history_start_text(cluster: &Cluster) -> String {
+    let Ok(Some(found)) = find_point(cluster, MomentRequest::default()) else { return String::new() };
+    let first = found.compact_revision.max(1);
+    if found.oldest_ms == 0 {
+        return format!(" The history begins at revision {first}.");
+    }
+    format!(" The history begins at revision {first}, and has times from {}.", date::exact(found.oldest_ms))
+}
+
+/// Reads the keys of a range from a scratch store, page by page. An error ends the iteration.
 fn scan_store<'a>(
     store: &'a Store,
     range: KeyRange<'_>,
     revision: i64,
     fields: Fields,
 ) -> impl Iterator<Item = Result<KeyValue>> + use<'a> {
-    let wire = cluster::range_request(range);
-    let keys_only = fields == Fields::KeysOnly;
-    let key = wire.key;
-    let range_end = wire.range_end;
-    let limit = PAGE_KEYS_MAX as i64;
-    let mut rest = Some(RangeQuery { key, range_end, limit, revision, keys_only, ..RangeQuery::default() });
+    let request = cluster::range_request(range);
+    let mut next_query = Some(RangeQuery {
+        key: request.key,
+        range_end: request.range_end,
+        limit: PAGE_KEYS_MAX as i64,
+        revision,
+        keys_only: fields == Fields::KeysOnly,
+        ..RangeQuery::default()
+    });
+
     let pages = std::iter::from_fn(move || {
-        let query = rest.take()?;
+        let query = next_query.take()?;
         let mut page = Page::default();
         if let Err(error) = store.visit_uncounted(&query, &mut ReadBudget::UNBOUNDED.clone(), &mut page) {
-            return Some(vec![Err(anyhow!("the scratch store: {error}"))]);
+            return Some(vec![Err(anyhow!("the temporary store restored for --from can't be read: {error}"))]);
         }
-        if let Some(last) = page.keys.last().filter(|_| page.is_full() && !query.range_end.is_empty()) {
-            rest = Some(RangeQuery { key: [&last.key[..], &[0]].concat().into(), ..query });
+
+        let is_single_key = query.range_end.is_empty();
+        if page.is_full()
+            && !is_single_key
+            && let Some(last) = page.keys.last()
+        {
+            let key_after_last = [&last.key[..], &[0]].concat();
+            next_query = Some(RangeQuery { key: key_after_last.into(), ..query });
         }
         Some(page.keys.into_iter().map(Ok).collect())
     });
     pages.flatten()
 }
 
+/// The keys from one read of a scratch store.
 #[derive(Default)]
 struct Page {
     keys: Vec<KeyValue>,

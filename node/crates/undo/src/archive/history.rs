@@ -15,15 +15,18 @@ use kuorum_store::bursts::Write;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 
-use super::backups::{ArchiveReader, Listing, backups_and_segments};
+use super::backups::ArchiveReader;
+use super::listing::{Listing, backups_and_segments};
 use super::{Archive, ArchiveRequest, is_disk_full, snapshot};
 use crate::arguments::PointInTime;
 
+/// Receives the history of an archive, part by part.
 pub(crate) trait HistorySink: 'static {
-    /// Gets the parts in their order. A part begins later than the one before ends if the source has a gap.
+    /// Reads the next part. If the archive has a gap, the part begins later than the previous one ended.
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()>;
 
-    /// The revisions after the last part, up to this one, were skipped by a bump. They have no writes, and are no gap.
+    /// Notes that a restore's revision bump skipped the revisions from the last part up to `through`. They have no
+    /// writes, and are not a gap.
     fn pass_bump(&mut self, through: i64);
 }
 
@@ -36,11 +39,12 @@ pub(crate) struct HistoryPart<'a> {
     times: &'a [DatedRevisions],
 }
 
+/// The writes in backups or a snapshot.
 pub(crate) struct ArchivedChanges<'a>(Kind<'a>);
 
 enum Kind<'a> {
     Backups(Box<Backups<'a>>),
-    /// `None` once it is handed out.
+    /// The restored snapshot. `None` once [`ArchivedChanges::read`] has returned it.
     Snapshot(Option<Box<Archive>>),
 }
 
@@ -73,26 +77,29 @@ struct Position<S> {
 }
 
 impl HistoryPart<'_> {
-    /// Visits the writes, the newest first.
+    /// Calls `visit` for each write, the newest first, until a call fails.
     pub(crate) fn visit(&self, visit: &mut dyn FnMut(Write<'_>) -> Result<()>) -> Result<()> {
-        let (mut next, mut visited) = (Some(ChangeId::end_of(Revision(self.through))), Ok(()));
-        while let Some(from) = next.filter(|_| visited.is_ok()) {
+        let mut next = Some(ChangeId::end_of(Revision(self.through)));
+        while let Some(from) = next {
+            // The store's callback can't fail, so the first error waits here until the batch ends.
+            let mut visited = Ok(());
             let position = self.store.visit_changes_back(from, Revision(self.after), &mut |revision, key, change| {
                 if visited.is_ok() {
                     visited = visit(Write { revision, key, change });
                 }
             });
             next = position?.next;
+            visited?;
         }
-        visited
+        Ok(())
     }
 
-    /// The same store, for some of the revisions.
+    /// Narrows this part to the revisions after `after`, up to `through`.
     pub(crate) fn within(self, after: i64, through: i64) -> Self {
         Self { after: after.max(self.after), through: through.min(self.through), ..self }
     }
 
-    /// `None` if it is unknown, as for the history within a full backup.
+    /// Returns when a revision was written. `None` if that is unknown, as for the history within a full backup.
     pub(crate) fn time_of(&self, revision: i64) -> Option<&DatedRevisions> {
         let dated = self.times.partition_point(|dated| dated.first.0 <= revision);
         self.times[..dated].last()
@@ -100,52 +107,60 @@ impl HistoryPart<'_> {
 }
 
 impl<'a> ArchivedChanges<'a> {
+    /// Restores a snapshot at once. For backups, it only lists them and chooses the branch.
     pub(super) fn open(request: ArchiveRequest<'a>) -> Result<Self> {
         if !request.has_backups() {
             let archive = snapshot::open(ArchiveRequest { point_in_time: PointInTime::Newest, ..request })?;
             return Ok(Self(Kind::Snapshot(Some(Box::new(archive)))));
         }
+
         let (reader, listing) = ArchiveReader::open(request)?;
         let full = reader.find_branch(&listing)?;
-        let revision = if let PointInTime::Revision(revision) = request.point_in_time { revision } else { i64::MAX };
+        let revision = match request.point_in_time {
+            PointInTime::Revision(revision) => revision,
+            PointInTime::Newest | PointInTime::Time(_) => i64::MAX,
+        };
         let line = listing.line_with(full.branch, revision);
         assert!(!line.is_empty(), "the branch of backup {} is listed", full.id);
         Ok(Self(Kind::Backups(Box::new(Backups { reader, listing, line }))))
     }
 
-    /// The newest first.
+    /// Returns the sections of the history, the newest first.
     pub(crate) fn sections(&self) -> Vec<Section> {
         match &self.0 {
             Kind::Backups(backups) => backups.line.iter().flat_map(|segment| backups.sections(*segment)).collect(),
-            Kind::Snapshot(archive) => {
-                let section = |through| Section {
-                    after: Revision::INITIAL.0,
-                    through,
-                    full_revision: through,
-                    taken_ms: 0,
-                    bytes: 0,
-                };
-                Vec::from_iter(archive.as_ref().map(|archive| section(archive.revision)))
-            }
+            Kind::Snapshot(Some(archive)) => vec![Section {
+                after: Revision::INITIAL.0,
+                through: archive.revision,
+                full_revision: archive.revision,
+                taken_ms: 0,
+                bytes: 0,
+            }],
+            Kind::Snapshot(None) => Vec::new(),
         }
     }
 
-    /// The value of `--cluster` that selects these backups, if there are others beside them.
+    /// Returns the value of `--cluster` that selects these backups. `None` if there are no others to choose from.
     pub(crate) fn cluster_name(&self) -> Option<u64> {
         let Kind::Backups(backups) = &self.0 else { return None };
-        let mut names = backups.listing.inventory.cluster_names();
-        names.remove(&backups.line[0].branch).filter(|_| !names.is_empty())
+        let names = backups.listing.inventory.cluster_names();
+        if names.len() < 2 {
+            return None;
+        }
+        names.get(&backups.line[0].branch).copied()
     }
 
-    /// The cluster that most likely has the writes before this history, where the backups name no parent.
+    /// Returns the cluster that most likely has the writes before this history, where the backups name no parent.
     pub(crate) fn predecessor(&self) -> Option<BackupCluster> {
         let Kind::Backups(backups) = &self.0 else { return None };
         let branches = &backups.listing.all.all_branches;
-        branches.summary(branches.predecessor(backups.line.last()?.branch)?)
+        let oldest = backups.line.last()?;
+        let predecessor = branches.predecessor(oldest.branch)?;
+        branches.summary(predecessor)
     }
 
-    /// Shows a sink what the source has of the revisions after `after`, up to `through`. Returns it, and the last store
-    /// that was read.
+    /// Passes to `sink` what the archive has of the revisions after `after`, up to `through`. Returns the sink, and the
+    /// last store that was read, if any.
     pub(crate) fn read<S: HistorySink>(&mut self, after: i64, through: i64, sink: S) -> Result<(S, Option<Archive>)> {
         let mut position = Position { sink, after, through, failure: None };
         match &mut self.0 {
@@ -160,87 +175,110 @@ impl<'a> ArchivedChanges<'a> {
 }
 
 impl Backups<'_> {
+    /// Splits the revisions of one branch at its full backups. Returns the sections, the newest first.
     fn sections(&self, segment: Segment) -> Vec<Section> {
-        let own = || backups_and_segments(&self.listing.all).filter(|backup| backup.branch == segment.branch);
-        let mut fulls = Vec::from_iter(own().filter(|backup| backup.base.is_none()));
+        let backups: Vec<_> =
+            backups_and_segments(&self.listing.all).filter(|backup| backup.branch == segment.branch).collect();
+        let mut fulls: Vec<_> = backups.iter().filter(|backup| backup.base.is_none()).collect();
         fulls.sort_by_key(|full| std::cmp::Reverse((full.revision, full.taken_ms)));
+
         // An ancestor's backups may end before the last revision that was inherited. That is a gap.
-        let end = own().map(|backup| backup.revision).max().unwrap_or_default();
-        let mut through = if segment == self.line[0] { end } else { segment.through };
+        let newest_revision = backups.iter().map(|backup| backup.revision).max().unwrap_or_default();
+        let mut through = if segment == self.line[0] { newest_revision } else { segment.through };
+
         let mut sections = Vec::new();
-        for (newer, full) in fulls.iter().enumerate() {
+        for (index, full) in fulls.iter().enumerate() {
             // The oldest full backup has some history of its own.
-            let after = if newer + 1 == fulls.len() { segment.after.max(Revision::INITIAL.0) } else { full.revision };
-            let increments =
-                own().filter(|backup| backup.base.is_some() && (after + 1..=through).contains(&backup.revision));
-            let bytes = increments.map(|backup| backup.bytes).fold(full.bytes, u64::saturating_add);
-            sections.extend((after < through).then_some(Section {
-                after,
-                through,
-                full_revision: full.revision,
-                taken_ms: full.taken_ms,
-                bytes,
-            }));
+            let is_oldest = index + 1 == fulls.len();
+            let after = if is_oldest { segment.after.max(Revision::INITIAL.0) } else { full.revision };
+            if after < through {
+                let revisions = after + 1..=through;
+                let increments =
+                    backups.iter().filter(|backup| backup.base.is_some() && revisions.contains(&backup.revision));
+                let bytes = increments.map(|backup| backup.bytes).fold(full.bytes, u64::saturating_add);
+                sections.push(Section { after, through, full_revision: full.revision, taken_ms: full.taken_ms, bytes });
+            }
             through = through.min(full.revision);
         }
         sections
     }
 
-    /// Reads each part of the wanted revisions from the branch that has written it.
+    /// Reads each part of the wanted revisions from the branch that wrote it, the oldest branch first.
     fn read_line<S: HistorySink>(&mut self, mut position: Position<S>) -> Result<(S, Option<Archive>)> {
         let through = position.through;
-        let mut last = None;
+        let mut last_archive = None;
         let mut parent_through = None;
         for segment in self.line.clone().into_iter().rev() {
-            if parent_through == Some(position.after) && position.after < segment.after.min(through) {
-                position.after = segment.after.min(through);
-                position.sink.pass_bump(position.after);
+            // The revisions between the parent's end and this branch's start were skipped by a revision bump.
+            let is_parent_read = parent_through == Some(position.after);
+            let bump_through = segment.after.min(through);
+            if is_parent_read && position.after < bump_through {
+                position.after = bump_through;
+                position.sink.pass_bump(bump_through);
             }
             parent_through = Some(segment.through);
+
             if segment.after < through {
-                let archive;
-                (position, archive) =
-                    self.read(segment.branch, Position { through: through.min(segment.through), ..position })?;
-                last = archive.or(last);
+                position.through = through.min(segment.through);
+                let (advanced, archive) = self.read_branch(segment.branch, position)?;
+                position = advanced;
+                last_archive = archive.or(last_archive);
             }
         }
-        Ok((position.sink, last))
+        Ok((position.sink, last_archive))
     }
 
-    /// After a gap, it goes on with the next full backup.
-    fn read<S: HistorySink>(&mut self, branch: u64, position: Position<S>) -> Result<(Position<S>, Option<Archive>)> {
-        let (through, position, mut last) = (position.through, Rc::new(RefCell::new(position)), None);
+    /// Replays the backups of one branch for the sink. After a gap, it continues with the next full backup. Returns
+    /// the new position, and the last store that was read.
+    fn read_branch<S: HistorySink>(
+        &mut self,
+        branch: u64,
+        position: Position<S>,
+    ) -> Result<(Position<S>, Option<Archive>)> {
+        let through = position.through;
+        let shared = Rc::new(RefCell::new(position));
+        let mut last_store = None;
         let mut timing = HashTiming::BesideImport;
-        while position.borrow().after < through {
-            let (after, shared) = (position.borrow().after, position.clone());
-            let reader: HistoryReader = Box::new(move |store, times| {
-                let mut position = shared.borrow_mut();
-                position
-                    .read(store, times)
-                    .map_err(|error| io::Error::other(position.failure.insert(error).to_string()))
-            });
+
+        while shared.borrow().after < through {
+            let after = shared.borrow().after;
             let point = RestorePoint::Span { after: Revision(after), through: Revision(through) };
-            let replayed = self.reader.replay(branch, point, reader, timing);
-            let mut position = position.borrow_mut();
-            position.failure.take().map_or(Ok(()), Err)?;
+            let replayed = self.reader.replay(branch, point, history_reader(Rc::clone(&shared)), timing);
+
+            let mut position = shared.borrow_mut();
+            if let Some(sink_error) = position.failure.take() {
+                return Err(sink_error);
+            }
             match replayed {
-                Ok(Some(built)) if position.after > after => last = Some(built),
+                Ok(Some(built)) if position.after > after => last_store = Some(built),
                 Ok(_) => break,
-                // The full backup may be corrupt, and another route may avoid it.
+                // The full backup may be corrupt. Checking its hash first lets another route avoid it.
                 Err(error) if timing == HashTiming::BesideImport && !is_disk_full(&error) => timing = HashTiming::First,
                 Err(error) => return Err(error),
             }
         }
-        let position = Rc::into_inner(position).expect("a replay drops its reader");
-        let archive = last.map(|built| {
-            let revision = built.store.revision().0;
-            Archive::new(built, revision, None, self.listing.origin_of(branch, revision))
-        });
-        Ok((position.into_inner(), archive))
+
+        let position = Rc::into_inner(shared).expect("a replay drops its reader").into_inner();
+        let Some(built) = last_store else { return Ok((position, None)) };
+        let revision = built.store.revision().0;
+        let archive = Archive::new(built, revision, None, self.listing.origin_of(branch, revision));
+        Ok((position, Some(archive)))
     }
 }
 
+/// Returns the callback through which a replay feeds the sink. It saves the sink's error in [`Position::failure`].
+fn history_reader<S: HistorySink>(shared: Rc<RefCell<Position<S>>>) -> HistoryReader {
+    Box::new(move |store, times| {
+        let mut position = shared.borrow_mut();
+        let Err(error) = position.read(store, times) else { return Ok(()) };
+        let text = error.to_string();
+        position.failure = Some(error);
+        Err(io::Error::other(text))
+    })
+}
+
 impl<S: HistorySink> Position<S> {
+    /// Passes to the sink the wanted revisions of `store` that it has not read yet, and advances past them.
     fn read(&mut self, store: &Store, times: &[DatedRevisions]) -> Result<()> {
         let through = store.revision().0.min(self.through);
         if through > self.after {

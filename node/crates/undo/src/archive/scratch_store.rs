@@ -50,14 +50,15 @@ pub(super) struct StoreFacts {
     pub(super) members: Vec<u64>,
 }
 
-/// The revision that a moment stands for. It is kept apart from the store, which `--time` and `--revision` then share.
+/// The revision that a `--time` stands for. It is kept apart from the store, so that `--time` and
+/// `--revision` can share one store.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct ResolvedTime {
     pub(super) revision: i64,
     pub(super) at_ms: Option<u64>,
 }
 
-/// The place of scratch data.
+/// The directory in which scratch stores are built and kept.
 pub(super) struct Workspace {
     /// The value of `--work-dir`. Without one, nothing is kept.
     work_dir: Option<PathBuf>,
@@ -69,6 +70,7 @@ impl Workspace {
         Self { work_dir: work_dir.map(Path::to_owned), warnings }
     }
 
+    /// Returns `--work-dir`, or else the system's temporary directory.
     pub(super) fn parent(&self) -> PathBuf {
         self.work_dir.clone().unwrap_or_else(std::env::temp_dir)
     }
@@ -77,11 +79,13 @@ impl Workspace {
         ScratchDir::within(&self.parent()).map_err(|error| anyhow!("{error:#}; name another directory by --work-dir"))
     }
 
+    /// Restores backups or a snapshot into a new temporary directory, and opens the store.
     pub(super) fn build(&self, source: RestoreInput<'_>) -> Result<ScratchStore> {
         let dir = self.new_dir()?;
         let config = default_config();
         let members = source.incoming.member_ids().with_context(|| source.name.display().to_string())?;
         let restored = restore_input::store_alone(&config, source, &dir.0)?;
+
         let facts = StoreFacts {
             revision: restored.revision.0,
             hash: restored.hash,
@@ -89,7 +93,8 @@ impl Workspace {
             is_partial: restored.is_partial,
             members: members.into_iter().map(|id| id.0).collect(),
         };
-        Ok(ScratchStore { store: restore_input::open_alone(&config, &dir.0)?, facts, dir })
+        let store = restore_input::open_alone(&config, &dir.0)?;
+        Ok(ScratchStore { store, facts, dir })
     }
 
     /// Keeps a new store, if there is a `--work-dir`. A failure costs only the time of the next command, so it is a
@@ -97,7 +102,8 @@ impl Workspace {
     pub(super) fn keep(&self, built: &mut ScratchStore, label: &Label) {
         let Some(work_dir) = &self.work_dir else { return };
         // Another time may have led to the same revision.
-        ScratchDir::kept(work_dir, &label.0).iter_mut().for_each(ScratchDir::discard);
+        discard_kept(work_dir, label);
+
         // Without a checkpoint, the next command scans the store for its key index.
         built.store.checkpoint_index().ok();
         match keep_with_record(&mut built.dir, label, &built.facts) {
@@ -110,7 +116,8 @@ impl Workspace {
         }
     }
 
-    /// The intact store with this label. A corrupt one is removed.
+    /// Opens the kept store with this label. Returns `None` if there is none, or if it is corrupt. A corrupt store is
+    /// removed.
     pub(super) fn kept(&self, label: &Label) -> Option<ScratchStore> {
         let mut dir = ScratchDir::kept(self.work_dir.as_ref()?, &label.0)?;
         match open_intact(&dir) {
@@ -126,20 +133,38 @@ impl Workspace {
         }
     }
 
+    /// Records which revision a `--time` stands for, if there is a `--work-dir`. A failure is only a warning.
     pub(super) fn keep_time(&self, label: &Label, resolved: ResolvedTime) {
         let Some(work_dir) = &self.work_dir else { return };
-        ScratchDir::kept(work_dir, &label.0).iter_mut().for_each(ScratchDir::discard);
+        discard_kept(work_dir, label);
+
         if let Err(error) = self.new_dir().and_then(|mut dir| keep_with_record(&mut dir, label, &resolved)) {
-            self.warnings.add(format!("only --revision {} will find the kept store: {error:#}", resolved.revision));
+            self.warnings.add(format!(
+                "the revision for this --time can't be saved: {error:#}; to reuse the kept store, give --revision {}",
+                resolved.revision
+            ));
         }
     }
 
-    /// An unreadable record counts as none: the store is built, and the record replaced.
+    /// Returns the revision that an earlier command has recorded for a `--time`. An unreadable record counts as none:
+    /// the caller then builds the store, and replaces the record.
     pub(super) fn kept_time(&self, label: &Label) -> Option<ResolvedTime> {
-        read_record(&ScratchDir::kept(self.work_dir.as_ref()?, &label.0)?).ok()
+        let work_dir = self.work_dir.as_ref()?;
+        let dir = ScratchDir::kept(work_dir, &label.0)?;
+        read_record(&dir).ok()
     }
 }
 
+/// Removes the directory that is kept with this label, unless another command is using it.
+fn discard_kept(work_dir: &Path, label: &Label) {
+    if let Some(mut dir) = ScratchDir::kept(work_dir, &label.0) {
+        let root = dir.root();
+        assert!(root.starts_with(work_dir), "{} is outside of {}", root.display(), work_dir.display());
+        dir.discard();
+    }
+}
+
+/// Returns the configuration of a member that is started without flags.
 fn default_config() -> Config {
     match kuorum_config::parse(std::iter::empty(), std::iter::empty()) {
         Ok(kuorum_config::Command::Serve(config, _)) => *config,
@@ -147,6 +172,7 @@ fn default_config() -> Config {
     }
 }
 
+/// Opens a kept store. Fails unless it has the revision and the hash that it was built with.
 fn open_intact(dir: &ScratchDir) -> Result<(Store, StoreFacts)> {
     let facts: StoreFacts = read_record(dir)?;
     let store = restore_input::open_alone(&default_config(), &dir.0)?;
@@ -155,6 +181,7 @@ fn open_intact(dir: &ScratchDir) -> Result<(Store, StoreFacts)> {
     Ok((store, facts))
 }
 
+/// Writes `record` into a scratch directory, and marks the directory as kept under `label`.
 fn keep_with_record(dir: &mut ScratchDir, label: &Label, record: &impl Serialize) -> Result<()> {
     let path = dir.0.join(RECORD);
     fs::write(&path, serde_json::to_vec(record)?).with_context(|| path.display().to_string())?;
@@ -163,6 +190,7 @@ fn keep_with_record(dir: &mut ScratchDir, label: &Label, record: &impl Serialize
 
 fn read_record<T: DeserializeOwned>(dir: &ScratchDir) -> Result<T> {
     let path = dir.0.join(RECORD);
-    let read = || -> Result<T> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-    read().with_context(|| path.display().to_string())
+    let name = || path.display().to_string();
+    let json = fs::read(&path).with_context(name)?;
+    serde_json::from_slice(&json).with_context(name)
 }

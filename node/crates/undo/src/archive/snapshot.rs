@@ -18,6 +18,7 @@ use crate::source::revisions_text;
 /// The directories of an etcd data directory that a restore reads.
 const ETCD_DIRS: [&str; 2] = ["member/snap", "member/wal"];
 
+/// Restores the snapshot. Fails if it does not have the wanted revision.
 pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     let name = request.from.display();
     let wanted = match request.point_in_time {
@@ -31,6 +32,7 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
     if request.flags.cluster.is_some() {
         bail!(UsageError(format!("--cluster is for backups, and {name} is a snapshot")));
     }
+
     let built = kept_or_built(request)?;
     let first = built.store.compacted().0.max(1);
     let last = built.store.revision().0;
@@ -41,21 +43,20 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
         revisions_text(first, last),
         if revision < first { "an earlier" } else { "a later" }
     );
+
     let members = built.facts.members.clone();
     let origin = if members.is_empty() { Origin::Unknown } else { Origin::Members(members) };
     Ok(Archive::new(built, revision, None, origin))
 }
 
+/// Returns the store that an earlier command has kept for this snapshot, or else restores the snapshot.
 fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
     let ArchiveRequest { from, flags, workspace, .. } = request;
-    let current_label = || -> Result<Label> {
-        let files = file_identities(from).with_context(|| from.display().to_string())?;
-        Ok(Label::new("snapshot", &(files, flags.skip_hash_check, &flags.identity)))
-    };
-    let label = current_label()?;
+    let label = current_label(request)?;
     if let Some(kept) = workspace.kept(&label) {
         return Ok(kept);
     }
+
     let config = RestoreConfig {
         file: from.to_owned(),
         moment: RestoreMoment::Newest,
@@ -67,18 +68,27 @@ fn kept_or_built(request: ArchiveRequest<'_>) -> Result<ScratchStore> {
     };
     let built =
         restore_input::open_snapshot(&config, None, FlagStyle::Short).and_then(|source| workspace.build(source));
-    // This also explains any error of the restore.
+
+    // This check comes first, because a changing file also explains any error of the restore.
     ensure!(
-        current_label()? == label,
-        "{} changed while it was read: try again when nothing writes to it; of a running etcd, save a snapshot",
+        current_label(request)? == label,
+        "{} changed while it was read: try again when nothing writes to it. If etcd is running, save a snapshot and \
+         read that",
         from.display()
     );
+
     let mut built = built?;
     workspace.keep(&mut built, &label);
     Ok(built)
 }
 
-/// Changes whenever a file is written or replaced. No program can set the ctime back.
+/// Returns a label that identifies the snapshot's files as they are now.
+fn current_label(ArchiveRequest { from, flags, .. }: ArchiveRequest<'_>) -> Result<Label> {
+    let files = file_identities(from).with_context(|| from.display().to_string())?;
+    Ok(Label::new("snapshot", &(files, flags.skip_hash_check, &flags.identity)))
+}
+
+/// The metadata that changes whenever a file is written or replaced. No program can set the ctime back.
 #[derive(Hash)]
 struct FileIdentity {
     device: u64,
@@ -88,23 +98,32 @@ struct FileIdentity {
     ctime_ns: i64,
 }
 
+/// Returns the identity of a snapshot file, or of each file that a restore reads in an etcd data directory.
 fn file_identities(source: &Path) -> io::Result<Vec<FileIdentity>> {
     let mut paths: Vec<PathBuf> = Vec::new();
     if source.is_dir() {
-        // The restore says which directory is missing.
-        for entry in ETCD_DIRS.iter().filter_map(|dir| fs::read_dir(source.join(dir)).ok()).flatten() {
-            paths.push(entry?.path());
+        for dir in ETCD_DIRS {
+            // The restore reports a missing directory.
+            let Ok(entries) = fs::read_dir(source.join(dir)) else { continue };
+            for entry in entries {
+                paths.push(entry?.path());
+            }
         }
         paths.sort();
     } else {
         paths.push(source.to_owned());
     }
-    let identity = |file: fs::Metadata| FileIdentity {
-        device: file.dev(),
-        inode: file.ino(),
-        bytes: file.len(),
-        ctime_seconds: file.ctime(),
-        ctime_ns: file.ctime_nsec(),
-    };
-    paths.iter().map(|path| fs::metadata(path).map(identity)).collect()
+
+    let mut identities = Vec::new();
+    for path in paths {
+        let file = fs::metadata(path)?;
+        identities.push(FileIdentity {
+            device: file.dev(),
+            inode: file.ino(),
+            bytes: file.len(),
+            ctime_seconds: file.ctime(),
+            ctime_ns: file.ctime_nsec(),
+        });
+    }
+    Ok(identities)
 }

@@ -11,8 +11,9 @@ use ciborium::Value as Cbor;
 use flate2::bufread::DeflateDecoder;
 use serde_json::{Map, Value as Json};
 
+/// The beginning of a compressed value.
 const COMPRESSED: &[u8] = b"\0k8s";
-/// The same, with the only algorithm that is known.
+/// The beginning of a value that is compressed with DEFLATE, the only algorithm that is known.
 const DEFLATED: &[u8] = b"\0k8s\x01";
 /// The tag of self-described CBOR.
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
@@ -21,7 +22,7 @@ const PLAIN_BYTES_MAX: usize = 8 << 20;
 /// The schema of a CRD takes two levels for each level of its objects.
 const CBOR_DEPTH_MAX: usize = 128;
 
-/// Whether a value claims to be compressed or CBOR.
+/// Returns whether a value claims to be compressed or CBOR.
 pub(super) fn is_packed(value: &[u8]) -> bool {
     value.starts_with(COMPRESSED) || value.starts_with(CBOR)
 }
@@ -34,9 +35,11 @@ pub(super) fn unpack(value: &[u8]) -> Option<Cow<'_, [u8]>> {
     }
 
     let object = ciborium::de::from_reader_with_recursion_limit(&plain[..], CBOR_DEPTH_MAX).ok()?;
-    serde_json::to_vec(&json_of(object)?).ok().map(Cow::Owned)
+    let json = serde_json::to_vec(&json_of(object)?).ok()?;
+    Some(Cow::Owned(json))
 }
 
+/// Decompresses a value. Returns `None` if its algorithm, checksum or length is wrong, or if it is too large.
 fn inflate(frame: &[u8]) -> Option<Vec<u8>> {
     let (checksum, mut body) = frame.strip_prefix(DEFLATED)?.split_first_chunk()?;
     if crc32c::crc32c_append(crc32c::crc32c(DEFLATED), body) != u32::from_le_bytes(*checksum) {
@@ -48,11 +51,13 @@ fn inflate(frame: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
 
+    // One more byte is allowed, so that a stream that is too long fails the check of the length.
     let mut plain = Vec::new();
     DeflateDecoder::new(body).take(length as u64 + 1).read_to_end(&mut plain).ok()?;
     (plain.len() == length).then_some(plain)
 }
 
+/// Converts CBOR to JSON. Returns `None` if JSON can't express the item.
 fn json_of(item: Cbor) -> Option<Json> {
     Some(match item {
         Cbor::Null => Json::Null,

@@ -26,7 +26,7 @@ pub(super) struct Entry {
     pub(super) live: Option<Live>,
     /// The owners, in the order of the references.
     pub(super) owners: Vec<Owner>,
-    /// Set only if the key is missing.
+    /// The reason why the object does not return. Set only if the key is missing now.
     pub(super) omission: Option<Omission>,
 }
 
@@ -67,29 +67,40 @@ pub(super) enum Omission {
     /// It is compressed or CBOR, and can't be decoded.
     Undecodable,
     LeftToController,
+    /// It is a Service, and another one has its cluster IP or node port now.
     AddressTaken,
+    /// Its CRD is left out, is being deleted, or does not define its version.
     Undefined,
     Ownerless,
+    /// It is disposable, and its controller was never deleted.
     Disposed,
     Leased,
 }
 
 impl Entry {
+    /// Returns whether the restore writes this object back: its key is missing now, and it is not left out.
     pub(super) fn returns(&self) -> bool {
         self.live.is_none() && self.omission.is_none()
     }
 
-    /// Whether another object has its key now.
+    /// Returns whether an object with another UID has the key now.
     pub(super) fn is_replaced(&self) -> bool {
-        let live_uid = self.live.as_ref().and_then(|live| live.uid.as_ref());
-        self.object.as_ref().zip(live_uid).is_some_and(|(object, uid)| object.uid != *uid)
+        let Some(object) = &self.object else { return false };
+        let Some(live) = &self.live else { return false };
+        live.uid.as_ref().is_some_and(|uid| *uid != object.uid)
     }
 
+    /// Returns whether the object that has the key now is being deleted.
+    pub(super) fn is_terminating_now(&self) -> bool {
+        self.live.as_ref().is_some_and(|live| live.is_terminating)
+    }
+
+    /// Returns the object's ownerReferences. Empty if the value can't be decoded.
     pub(super) fn references(&self) -> &[OwnerReference] {
         self.object.as_ref().map_or(&[], |object| &object.owners)
     }
 
-    /// The kind, or the resource if the value does not tell.
+    /// Returns the kind, or the resource if the value can't be decoded.
     pub(super) fn kind(&self) -> &str {
         self.object.as_ref().map_or(&self.resource, |object| &object.kind)
     }
@@ -105,59 +116,80 @@ impl Entry {
         }
     }
 
-    pub(super) fn standings<'a>(&'a self, entries: &'a [Entry]) -> impl Iterator<Item = OwnerState> + 'a {
-        let of_live = |live: &Live| match live.create_revision <= self.mod_revision {
-            _ if live.is_terminating => OwnerState::Gone,
-            true => OwnerState::Intact,
-            false => OwnerState::Restored,
+    /// Returns the state of each owner, in the order of the references.
+    pub(super) fn owner_states<'a>(&'a self, entries: &'a [Entry]) -> impl Iterator<Item = OwnerState> + 'a {
+        self.owners.iter().map(move |owner| self.state_of(owner, entries))
+    }
+
+    /// Returns the state in which the garbage collector will find one owner of this object after the restore.
+    fn state_of(&self, owner: &Owner, entries: &[Entry]) -> OwnerState {
+        let live = match owner {
+            Owner::Inside(index) if entries[*index].returns() => return OwnerState::Returning(*index),
+            Owner::Inside(index) if entries[*index].is_replaced() => None,
+            Owner::Inside(index) => entries[*index].live.as_ref(),
+            Owner::Outside(live) => Some(live),
+            Owner::Missing => None,
         };
-        self.owners.iter().map(move |owner| match owner {
-            Owner::Inside(index) if entries[*index].returns() => OwnerState::Returning(*index),
-            Owner::Inside(index) if entries[*index].is_replaced() => OwnerState::Gone,
-            Owner::Inside(index) => entries[*index].live.as_ref().map_or(OwnerState::Gone, of_live),
-            Owner::Outside(live) => of_live(live),
-            Owner::Missing => OwnerState::Gone,
-        })
+        let Some(live) = live else { return OwnerState::Gone };
+
+        if live.is_terminating {
+            OwnerState::Gone
+        } else if live.create_revision <= self.mod_revision {
+            OwnerState::Intact
+        } else {
+            // The owner's key is newer than the reference to it, so a restore created the key.
+            OwnerState::Restored
+        }
     }
 }
 
-/// Finds the owners that are among the entries. The others are [`Owner::Missing`].
+/// Sets [`Entry::owners`] of all entries. An owner that is not among the entries becomes [`Owner::Missing`].
 pub(super) fn link(entries: &mut [Entry]) {
     let mut by_uid = HashMap::new();
-    let mut undecoded = HashMap::<&str, Vec<usize>>::new();
+    let mut undecoded_by_name = HashMap::<&str, Vec<usize>>::new();
     for (index, entry) in entries.iter().enumerate() {
         if let Some(object) = &entry.object {
             by_uid.insert(&object.uid, index);
         } else {
-            undecoded.entry(&entry.name).or_default().push(index);
+            undecoded_by_name.entry(&entry.name).or_default().push(index);
         }
     }
-    let find = |reference: &OwnerReference| {
-        let namesakes = undecoded.get(reference.name.as_str()).into_iter().flatten();
-        let mut guesses = namesakes.filter(|index| may_store(&entries[**index].resource, &reference.kind));
-        by_uid.get(&reference.uid).or_else(|| guesses.next()).map_or(Owner::Missing, |index| Owner::Inside(*index))
-    };
-    let owners: Vec<Vec<Owner>> = entries.iter().map(|entry| entry.references().iter().map(find).collect()).collect();
-    entries.iter_mut().zip(owners).for_each(|(entry, owners)| entry.owners = owners);
+
+    let mut owners_by_entry = Vec::with_capacity(entries.len());
+    for entry in entries.iter() {
+        let mut owners = Vec::new();
+        for reference in entry.references() {
+            // The UID of an encrypted owner can't be read, so its name and its resource must identify it.
+            let found = by_uid.get(&reference.uid).or_else(|| {
+                let namesakes = undecoded_by_name.get(reference.name.as_str())?;
+                namesakes.iter().find(|index| may_store(&entries[**index].resource, &reference.kind))
+            });
+            owners.push(found.map_or(Owner::Missing, |index| Owner::Inside(*index)));
+        }
+        owners_by_entry.push(owners);
+    }
+
+    for (entry, owners) in entries.iter_mut().zip(owners_by_entry) {
+        entry.owners = owners;
+    }
 }
 
-/// Whether a resource's name looks like the plural of a kind. The last letter may change, as in `policies`.
+/// Returns whether a resource's name looks like the plural of a kind. The last letter may change, as in `policies`.
 pub(super) fn may_store(resource: &str, kind: &str) -> bool {
     let mut stem = kind.to_lowercase();
     stem.pop();
     resource.split('/').any(|segment| segment.starts_with(&stem))
 }
 
-/// Leaves out the disposable objects whose controller was never deleted. It has removed them on purpose, or replaced
-/// them.
+/// Leaves out the disposable objects whose controller was never deleted. The controller removed them on purpose, or
+/// replaced them.
 pub(super) fn omit_disposed(entries: &mut [Entry]) {
     for index in 0..entries.len() {
         let entry = &entries[index];
-        let controller = entry.references().iter().position(|reference| reference.controller);
-        let is_controlled = controller.is_some_and(|at| {
-            matches!(entry.owners[at], Owner::Inside(_)) && entry.standings(entries).nth(at) == Some(OwnerState::Intact)
-        });
-        if is_controlled && entry.is_disposable() {
+        let Some(position) = entry.references().iter().position(|reference| reference.controller) else { continue };
+        let controller = &entry.owners[position];
+        let is_in_copy = matches!(controller, Owner::Inside(_));
+        if is_in_copy && entry.state_of(controller, entries) == OwnerState::Intact && entry.is_disposable() {
             entries[index].omit(Omission::Disposed);
         }
     }
@@ -169,21 +201,23 @@ pub(super) fn omit_ownerless(entries: &mut [Entry]) {
     let mut unchecked: Vec<usize> = (0..entries.len()).collect();
     while let Some(index) = unchecked.pop() {
         let entry = &entries[index];
-        if entry.returns()
-            && !entry.owners.is_empty()
-            && entry.standings(entries).all(|owner| owner == OwnerState::Gone)
-        {
+        if !entry.returns() || entry.owners.is_empty() {
+            continue;
+        }
+        if entry.owner_states(entries).all(|owner| owner == OwnerState::Gone) {
             entries[index].omit(Omission::Ownerless);
+            // Its dependents may have lost their last owner.
             unchecked.extend(&dependents[index]);
         }
     }
 }
 
-/// For each entry that returns, the returning entries that it owns. One that names it twice is listed twice.
+/// Returns for each entry the indexes of the returning entries that it owns. The list is empty unless the owner returns
+/// too. A dependent that names its owner twice is listed twice.
 pub(super) fn dependents(entries: &[Entry]) -> Vec<Vec<usize>> {
     let mut dependents = vec![Vec::new(); entries.len()];
     for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| entry.returns()) {
-        for owner_state in entry.standings(entries) {
+        for owner_state in entry.owner_states(entries) {
             if let OwnerState::Returning(owner) = owner_state {
                 dependents[owner].push(index);
             }

@@ -33,6 +33,7 @@ pub(super) struct Object {
 }
 
 impl Object {
+    /// Decodes an object's metadata. Returns `None` if the value is encrypted, or is not a Kubernetes object.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let value = &*encoding::unpack(value)?;
         let TypeMeta { api_version, kind } = match value.strip_prefix(MAGIC) {
@@ -41,26 +42,45 @@ impl Object {
         };
         let Metadata { namespace, uid, deletion_timestamp, mut annotations, owner_references: mut owners } =
             decode::<WithMetadata>(value)?.metadata?;
+        if kind.is_empty() || uid.is_empty() {
+            return None;
+        }
+
+        // The ServiceAccount of a token acts like an owner of its Secret.
         if kind == "Secret"
-            && let (Some(name), Some(uid)) = (annotations.remove(ACCOUNT_NAME), annotations.remove(ACCOUNT_UID))
+            && let Some(name) = annotations.remove(ACCOUNT_NAME)
+            && let Some(uid) = annotations.remove(ACCOUNT_UID)
         {
             owners.push(OwnerReference { kind: "ServiceAccount".to_owned(), name, uid, controller: false });
         }
+
         let deletion_ms = deletion_timestamp.map(|time| time.seconds.saturating_mul(1_000));
-        (!kind.is_empty() && !uid.is_empty()).then_some(Self { api_version, kind, namespace, uid, deletion_ms, owners })
+        Some(Self { api_version, kind, namespace, uid, deletion_ms, owners })
+    }
+
+    /// Returns whether the object has a deletionTimestamp.
+    pub(super) fn is_terminating(&self) -> bool {
+        self.deletion_ms.is_some()
     }
 }
 
-/// Whether a version may have a deletionTimestamp that can't be read. No object is created with one.
+/// Returns whether a version may have a deletionTimestamp that can't be read. No object is created with one.
 pub(super) fn may_hide_deletion(kv: &KeyValue) -> bool {
     kv.version > 1 && Object::decode(&kv.value).is_none()
 }
 
-/// The provider and the key of an encrypted value, as in `aescbc:v1:key1`.
+/// Returns the provider and the key of an encrypted value, as in `aescbc:v1:key1`. `None` if it is not encrypted.
 pub(super) fn encryption_key(value: &[u8]) -> Option<String> {
-    let parts = value.strip_prefix(ENCRYPTED)?.split(|byte| *byte == b':').take(3);
-    let names = parts.map_while(|part| str::from_utf8(part).ok().filter(|name| name.len() <= 64));
-    Some(names.collect::<Vec<_>>().join(":"))
+    let parts = value.strip_prefix(ENCRYPTED)?.split(|byte| *byte == b':');
+    let mut names = Vec::new();
+    for part in parts.take(3) {
+        match str::from_utf8(part) {
+            Ok(name) if name.len() <= 64 => names.push(name),
+            // A binary or very long part is not a name.
+            Ok(_) | Err(_) => break,
+        }
+    }
+    Some(names.join(":"))
 }
 
 /// The addresses that the API server has allocated for a Service.
@@ -72,19 +92,26 @@ pub(super) struct Service {
 }
 
 impl Service {
+    /// Decodes a Service's addresses. Returns `None` if its spec can't be read.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let spec = decode::<WithServiceSpec>(value)?.spec?;
+
         let mut cluster_ips = if spec.cluster_ips.is_empty() { vec![spec.cluster_ip] } else { spec.cluster_ips };
+        // A headless Service has "None" in place of an address.
         cluster_ips.retain(|ip| !matches!(ip.as_str(), "" | "None"));
-        let ports = spec.ports.iter().map(|port| port.node_port).chain([spec.health_check_node_port]);
-        let node_ports = ports.filter(|port| *port != 0).collect();
+
+        let mut node_ports: Vec<i32> = spec.ports.iter().map(|port| port.node_port).collect();
+        node_ports.push(spec.health_check_node_port);
+        node_ports.retain(|port| *port != 0);
+
         Some(Self { cluster_ips, node_ports, is_load_balancer: spec.r#type == "LoadBalancer" })
     }
 }
 
-/// The name of the PersistentVolume to which a claim is bound.
+/// Returns the name of the PersistentVolume to which a claim is bound. `None` if it is unbound, or can't be read.
 pub(super) fn claimed_volume(value: &[u8]) -> Option<String> {
-    Some(decode::<WithClaimSpec>(value)?.spec?.volume_name).filter(|name| !name.is_empty())
+    let name = decode::<WithClaimSpec>(value)?.spec?.volume_name;
+    if name.is_empty() { None } else { Some(name) }
 }
 
 /// The binding of a PersistentVolume.
@@ -96,13 +123,16 @@ pub(super) struct Volume {
 }
 
 impl Volume {
+    /// Decodes a PersistentVolume's binding. Returns `None` if it can't be read.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let WithVolumeSpec { metadata, spec, status } = decode(value)?;
         let spec = spec?;
         let is_bound = status.is_some_and(|status| status.phase == "Bound");
         let is_kept = is_bound || spec.persistent_volume_reclaim_policy == "Retain";
         let is_reclaimed = !is_kept || metadata?.deletion_timestamp.is_some();
-        Some(Self { claim_uid: spec.claim_ref.map(|claim| claim.uid).unwrap_or_default(), is_reclaimed })
+
+        let claim_uid = spec.claim_ref.map(|claim| claim.uid).unwrap_or_default();
+        Some(Self { claim_uid, is_reclaimed })
     }
 }
 
@@ -116,25 +146,32 @@ pub(super) struct Pod {
 }
 
 impl Pod {
+    /// Decodes a Pod's traits. Returns `None` if its spec can't be read.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let WithPodSpec { spec, status } = decode(value)?;
         let PodSpec { containers, init_containers, restart_policy, resource_claims } = spec?;
+
         let resources = containers.into_iter().chain(init_containers).filter_map(|container| container.resources);
-        let has_extended = resources.flat_map(|resources| resources.limits.into_keys()).any(|name| name.contains('/'));
+        let mut limit_names = resources.flat_map(|resources| resources.limits.into_keys());
+        let has_extended_resource = limit_names.any(|name| name.contains('/'));
         Some(Self {
-            has_device: has_extended || !resource_claims.is_empty(),
+            has_device: has_extended_resource || !resource_claims.is_empty(),
             runs_once: restart_policy == "Never",
             has_ended: status.is_some_and(|status| ["Succeeded", "Failed"].contains(&status.phase.as_str())),
         })
     }
 }
 
-/// The versions that a CustomResourceDefinition defines.
+/// Returns the versions that a CustomResourceDefinition defines. `None` if it has none, or can't be read.
 pub(super) fn defined_versions(value: &[u8]) -> Option<Vec<String>> {
     let versions = decode::<WithDefinitionSpec>(value)?.spec?.versions;
-    Some(versions.into_iter().map(|version| version.name).collect()).filter(|names: &Vec<_>| !names.is_empty())
+    if versions.is_empty() {
+        return None;
+    }
+    Some(versions.into_iter().map(|version| version.name).collect())
 }
 
+/// Decodes the fields that `T` names from a stored object, in any encoding. Returns `None` if that fails.
 fn decode<T: Message + Default + DeserializeOwned>(value: &[u8]) -> Option<T> {
     let value = &*encoding::unpack(value)?;
     match value.strip_prefix(MAGIC) {
@@ -189,10 +226,11 @@ struct Time {
 }
 
 impl TryFrom<String> for Time {
-    type Error = String;
+    type Error = anyhow::Error;
 
-    fn try_from(text: String) -> Result<Self, String> {
-        date::parse(&text, 0).map(|unix_ms| Self { seconds: unix_ms / 1_000 }).map_err(|error| error.to_string())
+    fn try_from(text: String) -> anyhow::Result<Self> {
+        let unix_ms = date::parse(&text, 0).map_err(|error| anyhow::anyhow!("{error}"))?;
+        Ok(Self { seconds: unix_ms / 1_000 })
     }
 }
 

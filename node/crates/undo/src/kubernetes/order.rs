@@ -15,7 +15,7 @@
 //! their creation, since an owner is usually the older one. Built-in resources follow, in their usual order of
 //! ownership.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,67 +59,87 @@ pub(crate) struct Order {
 }
 
 impl Order {
-    /// Orders the entries that are not left out. Those that exist get a place too, since they may go before the plan is
-    /// made.
+    /// Orders the entries that are not left out. Those that exist get a slot too, since they may be deleted before the
+    /// plan is made.
     pub(super) fn of(scope: &Scope, entries: &[Entry]) -> Self {
         let dependents = graph::dependents(entries);
         let Levels { levels, sequence } = Levels::of(entries, &dependents);
         let groups = groups(&levels, &dependents, &sequence);
-        let mut stages: BTreeMap<Level, u32> = levels.iter().map(|level| (level.stage(), 0)).collect();
-        stages.values_mut().zip(0..).for_each(|(stage, number)| *stage = number);
-        let kept = sequence.iter().enumerate().filter(|(_, index)| entries[**index].omission.is_none());
-        let slots = kept.map(|(position, &index)| {
-            let slot = Slot { stage: stages[&levels[index].stage()], group: groups[index], position };
-            (entries[index].key.clone(), slot)
-        });
-        let mut pauses: Vec<Duration> = stages.keys().map(|level| level.pause()).collect();
-        let is_defined_anew = |entry: &Entry| {
-            let key = scope.definition_key(&entry.resource);
-            key.and_then(|key| entries.binary_search_by(|other| other.key.cmp(&key)).ok())
-                .is_some_and(|definition| entries[definition].returns())
-        };
-        let may_be_owned_owner = |index: &usize| match levels[*index] {
-            Level::Custom(_) => true,
-            _ => !entries[*index].owners.is_empty() && !dependents[*index].is_empty(),
-        };
-        let unwatched_owners =
-            (0..entries.len()).filter(may_be_owned_owner).filter(|index| is_defined_anew(&entries[*index]));
-        if let Some(stage) = unwatched_owners.map(|index| stages[&levels[index].stage()]).min()
+
+        // Only the stages that have an entry get a number.
+        let used_stages: BTreeSet<Level> = levels.iter().map(|level| level.stage()).collect();
+        let stage_numbers: BTreeMap<Level, u32> = used_stages.iter().copied().zip(0..).collect();
+        let stages: Vec<u32> = levels.iter().map(|level| stage_numbers[&level.stage()]).collect();
+
+        let mut slots = HashMap::new();
+        for (position, &index) in sequence.iter().enumerate() {
+            let entry = &entries[index];
+            if entry.omission.is_none() {
+                slots.insert(entry.key.clone(), Slot { stage: stages[index], group: groups[index], position });
+            }
+        }
+
+        // Rule 3 works only if the garbage collector watches the owner's resource. If the CRD returns with this
+        // restore, the collector must discover it first.
+        let mut stages_of_unwatched_owners = Vec::new();
+        for (index, entry) in entries.iter().enumerate() {
+            let is_owned_owner = !entry.owners.is_empty() && !dependents[index].is_empty();
+            let has_unknown_owners = matches!(levels[index], Level::Custom(_));
+            if (is_owned_owner || has_unknown_owners) && does_definition_return(scope, entry, entries) {
+                stages_of_unwatched_owners.push(stages[index]);
+            }
+        }
+        let mut pauses: Vec<Duration> = used_stages.iter().map(|level| level.pause()).collect();
+        if let Some(stage) = stages_of_unwatched_owners.into_iter().min()
             && let Some(pause) = pauses.get_mut(stage as usize + 1)
         {
             *pause = DISCOVERY_PAUSE;
         }
-        Self { slots: slots.collect(), pauses }
+
+        Self { slots, pauses }
     }
 
-    /// Returns `None` for a key that is left out.
+    /// Returns the slot of a key, or `None` for a key that is left out.
     pub(crate) fn slot(&self, key: &[u8]) -> Option<Slot> {
         self.slots.get(key).copied()
     }
 
-    /// The time that must pass between two stages, if those between them have nothing to write.
+    /// Returns the time that must pass between two stages, if those between them have nothing to write.
     pub(crate) fn pause(&self, earlier: u32, later: u32) -> Duration {
         self.pauses[earlier as usize + 1..=later as usize].iter().copied().max().unwrap_or_default()
     }
 }
 
+/// Returns whether the restore writes back the CRD of an entry's resource. `entries` are in key order.
+fn does_definition_return(scope: &Scope, entry: &Entry, entries: &[Entry]) -> bool {
+    let Some(key) = scope.definition_key(&entry.resource) else { return false };
+    entries.binary_search_by(|other| other.key.cmp(&key)).is_ok_and(|definition| entries[definition].returns())
+}
+
 impl Level {
-    /// The level of an entry, whatever its returning owners are. `customs` has the levels of custom resources.
-    fn least(entry: &Entry, entries: &[Entry], customs: &HashMap<&str, u32>) -> Self {
+    /// Returns the lowest level of an entry, which its returning owners may raise. `custom_depths` has the depth for
+    /// each custom resource whose objects can't be decoded.
+    fn lowest(entry: &Entry, entries: &[Entry], custom_depths: &HashMap<&str, u32>) -> Self {
+        if !entry.returns() {
+            return Self::Single;
+        }
         match (entry.resource.as_str(), &entry.object) {
-            _ if !entry.returns() => Self::Single,
             (DEFINITIONS, _) => Self::Definition,
             (NAMESPACES, _) => Self::Namespace(0),
             (SERVICES | "serviceaccounts", None) => Self::Undecoded(0),
-            (custom, None) if custom.contains('.') => Self::Custom(customs[custom]),
+            (custom, None) if custom.contains('.') => Self::Custom(custom_depths[custom]),
             ("deployments" | "statefulsets" | "daemonsets" | "cronjobs" | "controllers", None) => Self::Undecoded(1),
             ("replicasets" | "jobs", None) => Self::Undecoded(2),
             (_, None) => Self::Undecoded(3),
-            (_, Some(_)) => Self::Decoded(entry.standings(entries).any(|owner| owner == OwnerState::Restored).into()),
+            (_, Some(_)) => {
+                // An owner from an earlier restore counts as a level: the garbage collector remembers its deletion.
+                let has_restored_owner = entry.owner_states(entries).any(|owner| owner == OwnerState::Restored);
+                Self::Decoded(u32::from(has_restored_owner))
+            }
         }
     }
 
-    /// The level of an owner's dependents.
+    /// Returns the level of an owner's dependents.
     fn below(self) -> Self {
         match self {
             Self::Definition | Self::Single => Self::Decoded(1),
@@ -130,7 +150,7 @@ impl Level {
         }
     }
 
-    /// The pause before the stage that begins with this level.
+    /// Returns the pause before the stage that begins with this level.
     fn pause(self) -> Duration {
         match self {
             Self::Definition | Self::Single | Self::Decoded(0) => Duration::ZERO,
@@ -140,7 +160,7 @@ impl Level {
         }
     }
 
-    /// The first level of the stage in which this one is written.
+    /// Returns the first level of the stage in which this one is written.
     fn stage(self) -> Self {
         match self {
             Self::Decoded(1) => Self::Decoded(0),
@@ -151,25 +171,27 @@ impl Level {
 }
 
 struct Levels {
-    /// For each entry.
+    /// The level of each entry.
     levels: Vec<Level>,
-    /// The entries, with owners before their dependents.
+    /// The indexes of the entries, with owners before their dependents.
     sequence: Vec<usize>,
 }
 
 impl Levels {
-    /// Sorts topologically. Cycles of owners, and all that is below them, come last and on one level.
+    /// Sorts the entries topologically, and puts each below its owners. Cycles of owners, and all that is below them,
+    /// come last and on one level.
     fn of(entries: &[Entry], dependents: &[Vec<usize>]) -> Self {
         let mut by_age: Vec<usize> = (0..entries.len()).collect();
         by_age.sort_by_key(|index| entries[*index].create_revision);
-        let mut customs = HashMap::new();
-        let mut next = 0..;
-        for entry in by_age.iter().map(|index| &entries[*index]).filter(|entry| entry.resource.contains('.')) {
-            customs.entry(entry.resource.as_str()).or_insert_with(|| next.next().expect("the range has no end"));
-        }
-        let mut levels: Vec<Level> = entries.iter().map(|entry| Level::least(entry, entries, &customs)).collect();
+        let custom_depths = custom_depths(entries, &by_age);
+        let mut levels: Vec<Level> =
+            entries.iter().map(|entry| Level::lowest(entry, entries, &custom_depths)).collect();
+
         let mut unplaced_owners = vec![0_usize; entries.len()];
-        dependents.iter().flatten().for_each(|dependent| unplaced_owners[*dependent] += 1);
+        for &dependent in dependents.iter().flatten() {
+            unplaced_owners[dependent] += 1;
+        }
+
         let mut ready: VecDeque<usize> = by_age.into_iter().filter(|index| unplaced_owners[*index] == 0).collect();
         let mut sequence = Vec::with_capacity(entries.len());
         while let Some(owner) = ready.pop_front() {
@@ -180,38 +202,65 @@ impl Levels {
             for &dependent in &dependents[owner] {
                 levels[dependent] = levels[dependent].max(levels[owner].below());
                 unplaced_owners[dependent] -= 1;
-                ready.extend((unplaced_owners[dependent] == 0).then_some(dependent));
+                if unplaced_owners[dependent] == 0 {
+                    ready.push_back(dependent);
+                }
             }
         }
+
         let cyclic: Vec<usize> = (0..entries.len()).filter(|index| unplaced_owners[*index] > 0).collect();
         if let Some(level) = cyclic.iter().map(|index| levels[*index]).max() {
-            cyclic.iter().for_each(|index| levels[*index] = level);
+            for &index in &cyclic {
+                levels[index] = level;
+            }
         }
         sequence.extend(cyclic);
         Self { levels, sequence }
     }
 }
 
-/// Joins the entries of a stage that own each other. Groups are numbered as they first appear in `sequence`.
-fn groups(levels: &[Level], dependents: &[Vec<usize>], sequence: &[usize]) -> Vec<usize> {
-    fn find(parents: &mut [usize], mut index: usize) -> usize {
-        while parents[index] != index {
-            parents[index] = parents[parents[index]];
-            index = parents[index];
+/// Numbers the custom resources by their oldest objects. `by_age` has the indexes of the entries, the oldest first.
+fn custom_depths<'a>(entries: &'a [Entry], by_age: &[usize]) -> HashMap<&'a str, u32> {
+    let mut depths = HashMap::new();
+    let mut next_depth = 0;
+    for &index in by_age {
+        let resource = entries[index].resource.as_str();
+        if resource.contains('.') && !depths.contains_key(resource) {
+            depths.insert(resource, next_depth);
+            next_depth += 1;
         }
-        index
     }
+    depths
+}
+
+/// Returns the group of each entry. An owner and its dependent share a group if they are in the same stage. A group's
+/// number is the position in `sequence` of its first entry.
+fn groups(levels: &[Level], dependents: &[Vec<usize>], sequence: &[usize]) -> Vec<usize> {
+    // This is a union-find forest, in which each entry begins as its own root.
     let mut parents: Vec<usize> = (0..levels.len()).collect();
     for (owner, dependents) in dependents.iter().enumerate() {
-        for &dependent in dependents.iter().filter(|dependent| levels[**dependent].stage() == levels[owner].stage()) {
-            let root = find(&mut parents, dependent);
-            parents[root] = find(&mut parents, owner);
+        for &dependent in dependents {
+            if levels[dependent].stage() == levels[owner].stage() {
+                let dependent_root = find_root(&mut parents, dependent);
+                parents[dependent_root] = find_root(&mut parents, owner);
+            }
         }
     }
+
     let mut groups = vec![0; levels.len()];
-    let mut numbers = HashMap::new();
+    let mut group_by_root = HashMap::new();
     for (position, &index) in sequence.iter().enumerate() {
-        groups[index] = *numbers.entry(find(&mut parents, index)).or_insert(position);
+        let root = find_root(&mut parents, index);
+        groups[index] = *group_by_root.entry(root).or_insert(position);
     }
     groups
+}
+
+/// Returns the root of an element in a union-find forest, and shortens the path to it.
+fn find_root(parents: &mut [usize], mut index: usize) -> usize {
+    while parents[index] != index {
+        parents[index] = parents[parents[index]];
+        index = parents[index];
+    }
+    index
 }

@@ -11,18 +11,18 @@ use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
 
 use super::graph::{self, Entry, Live, Omission, Owner};
-use super::object::{self, Object, Pod, Service, Volume};
+use super::object::{self, Object, OwnerReference, Pod, Service, Volume};
 use super::order::{Order, PAUSE};
 use super::pods::{PODS, PodChoice, ReturningPods};
 use super::warnings::{Findings, UNCHECKED_RESTORE, VolumeFate, label, labels, unreadable_now};
 use super::{DEFINITIONS, NAMESPACES, SERVICES, Scope, ScopeKind, encoding};
-use crate::arguments::Selection;
 use crate::cluster::{Cluster, Fields, ReadAt};
 use crate::printer::Names;
 use crate::spool::Spool;
 
+/// The decision which objects of a scope return, and in which order.
 pub(crate) struct Survey {
-    /// In key order.
+    /// The objects of the copy, in key order.
     entries: Vec<Entry>,
     ranges: KeyRanges,
     pub(crate) order: Order,
@@ -35,67 +35,85 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Fails if Kubernetes would delete the namespace or the CRD again.
+    /// Compares the copy with the live cluster, and decides which objects return. Fails if Kubernetes would delete the
+    /// namespace or the CRD again.
     pub(crate) fn of(scope: &Scope, copy: &Spool, cluster: &Cluster, choice: PodChoice) -> Result<Self> {
         let mut surveyor = Surveyor::read(scope, copy, cluster)?;
         surveyor.read_live()?;
         graph::link(&mut surveyor.entries);
         surveyor.find_outside_owners()?;
+
         surveyor.omit_taken_addresses()?;
         surveyor.omit_without_namespace()?;
-        let is_left = |entry: &&mut Entry| entry.resource == PODS && choice.leaves_out(entry.object.as_ref());
-        surveyor.entries.iter_mut().filter(is_left).for_each(|entry| entry.omit(Omission::LeftToController));
+        for entry in &mut surveyor.entries {
+            if entry.resource == PODS && choice.leaves_out(entry.object.as_ref()) {
+                entry.omit(Omission::LeftToController);
+            }
+        }
         graph::omit_disposed(&mut surveyor.entries);
         graph::omit_ownerless(&mut surveyor.entries);
-        // This needs the fate of the definitions, and may leave further objects without an owner.
+        // This needs to know which definitions return, and may leave further objects without an owner.
         surveyor.omit_undefined();
         graph::omit_ownerless(&mut surveyor.entries);
+
         let is_scope_missing = surveyor.check_scope()?.returns();
         let volumes = surveyor.volume_fates()?;
         let pods = surveyor.returning_pods();
+
         let Surveyor { entries, ranges, services, encryption_keys, unreadable_scopes, .. } = surveyor;
         let findings =
             Findings { entries: &entries, services, volumes, encryption_keys, pods, choice, kind: scope.kind };
         let mut warnings = findings.warnings();
         warnings.extend(unreadable_now(&unreadable_scopes));
         let summary = findings.summary();
+
         let order = Order::of(scope, &entries);
         Ok(Self { entries, ranges, order, warnings, summary, is_scope_missing })
     }
 
-    /// The ranges that cover the keys of the copy.
+    /// Returns the ranges that cover the keys of the copy.
     pub(crate) fn ranges(&self) -> KeyRanges {
         let mut ranges = KeyRanges::default();
-        self.ranges.iter().for_each(|range| ranges.insert(range));
+        for range in self.ranges.iter() {
+            ranges.insert(range);
+        }
         ranges
     }
 
-    /// The stage in which a key of the copy is written. `None` if it is left out.
+    /// Returns the stage in which a key of the copy is written. `None` if it is left out.
     pub(crate) fn stage(&self, key: &[u8]) -> Option<u32> {
         self.order.slot(key).map(|slot| slot.stage)
     }
 
-    /// Waits for the controllers after a restore. Returns a complaint if they have deleted objects that it has brought
-    /// back.
+    /// Gives the controllers time to react to a restore. Returns an error message if restored objects are missing
+    /// again, and `None` otherwise.
     pub(crate) fn check_outcome(&self, cluster: &Cluster) -> Result<Option<String>> {
-        let expected = || self.entries.iter().filter(|entry| entry.returns() && !entry.is_disposable());
-        if expected().next().is_none() {
+        let mut expected: Vec<&Entry> =
+            self.entries.iter().filter(|entry| entry.returns() && !entry.is_disposable()).collect();
+        if expected.is_empty() {
             return Ok(None);
         }
+
         thread::sleep(PAUSE);
-        let live = self.ranges.iter().flat_map(|range| cluster.scan(range, ReadAt::Now, Fields::KeysOnly));
-        let live: HashSet<Bytes> = live.map(|kv| kv.map(|kv| kv.key)).collect::<Result<_>>()?;
-        let mut lost = expected().filter(|entry| !live.contains(&entry.key)).peekable();
-        Ok(lost.peek().is_some().then(|| {
-            format!(
-                "missing again after the restore: {}. If the garbage collector has deleted them, restart \
-                 kube-controller-manager, which remembers deleted owners, and restore again without --planned-at",
-                labels(lost)
-            )
-        }))
+        let mut live_keys = HashSet::new();
+        for kv in self.ranges.iter().flat_map(|range| cluster.scan(range, ReadAt::Now, Fields::KeysOnly)) {
+            live_keys.insert(kv?.key);
+        }
+
+        expected.retain(|entry| !live_keys.contains(&entry.key));
+        if expected.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(format!(
+            "these objects are missing again after the restore: {}. The garbage collector may have deleted them, \
+             since it remembers deleted owners. Restart kube-controller-manager, and restore again without \
+             --planned-at",
+            labels(expected.into_iter())
+        )))
     }
 }
 
+/// The state of a survey while it is made.
 struct Surveyor<'a> {
     scope: &'a Scope,
     cluster: &'a Cluster,
@@ -113,106 +131,135 @@ struct Surveyor<'a> {
 }
 
 impl<'a> Surveyor<'a> {
+    /// Reads the metadata of all objects in the copy. It does not call the cluster yet.
     fn read(scope: &'a Scope, copy: &Spool, cluster: &'a Cluster) -> Result<Self> {
-        let mut entries = Vec::new();
-        let mut ranges = KeyRanges::default();
-        let mut services = BTreeMap::new();
-        let mut pods = HashMap::new();
-        let mut claimed_volumes = BTreeMap::new();
-        let mut encryption_keys = BTreeSet::new();
-        for (index, kv) in copy.iter().enumerate() {
-            let kv = kv?;
-            let entry = Entry::of(scope, &kv);
-            match entry.resource.as_str() {
-                NAMESPACES | DEFINITIONS => ranges.insert(KeyRange::One(&kv.key)),
-                resource if !ranges.contains(&kv.key) => ranges.insert(scope.own(resource).range()),
-                _ => {}
-            }
-            match entry.resource.as_str() {
-                SERVICES => services.extend(Service::decode(&kv.value).map(|service| (index, service))),
-                PODS => pods.extend(Pod::decode(&kv.value).map(|pod| (index, pod))),
-                "persistentvolumeclaims" => {
-                    claimed_volumes.extend(object::claimed_volume(&kv.value).map(|name| (index, name)))
-                }
-                _ => {}
-            }
-            encryption_keys.extend(object::encryption_key(&kv.value));
-            entries.push(entry);
-        }
-        let defined_versions = HashMap::new();
-        Ok(Self {
+        let mut surveyor = Self {
             scope,
             cluster,
-            entries,
-            ranges,
-            pods,
-            services,
-            claimed_volumes,
-            defined_versions,
-            encryption_keys,
+            entries: Vec::new(),
+            ranges: KeyRanges::default(),
+            pods: HashMap::new(),
+            services: BTreeMap::new(),
+            claimed_volumes: BTreeMap::new(),
+            defined_versions: HashMap::new(),
+            encryption_keys: BTreeSet::new(),
             unreadable_scopes: Names::default(),
-        })
+        };
+        for kv in copy.iter() {
+            surveyor.add(&kv?);
+        }
+        Ok(surveyor)
+    }
+
+    /// Adds an entry for the next key of the copy, and notes the details that its resource needs.
+    fn add(&mut self, kv: &KeyValue) {
+        let index = self.entries.len();
+        let entry = Entry::of(self.scope, kv);
+        let resource = entry.resource.as_str();
+
+        if matches!(resource, NAMESPACES | DEFINITIONS) {
+            self.ranges.insert(KeyRange::One(&kv.key));
+        } else if !self.ranges.contains(&kv.key) {
+            self.ranges.insert(self.scope.objects_of(resource).range());
+        }
+
+        if resource == SERVICES
+            && let Some(service) = Service::decode(&kv.value)
+        {
+            self.services.insert(index, service);
+        } else if resource == PODS
+            && let Some(pod) = Pod::decode(&kv.value)
+        {
+            self.pods.insert(index, pod);
+        } else if resource == "persistentvolumeclaims"
+            && let Some(volume) = object::claimed_volume(&kv.value)
+        {
+            self.claimed_volumes.insert(index, volume);
+        }
+
+        if let Some(encryption_key) = object::encryption_key(&kv.value) {
+            self.encryption_keys.insert(encryption_key);
+        }
+        self.entries.push(entry);
     }
 
     fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.entries.binary_search_by(|entry| entry.key.cmp(key)).ok()
     }
 
+    /// Notes for each entry the object that has its key now, if any.
     fn read_live(&mut self) -> Result<()> {
         for kv in self.ranges.iter().flat_map(|range| self.cluster.scan(range, ReadAt::Now, Fields::All)) {
             let kv = kv?;
             let Some(index) = self.index_of(&kv.key) else { continue };
             let entry = &mut self.entries[index];
-            (entry.live, entry.omission) = (Some(Live::of(&kv)), None);
-            if [NAMESPACES, DEFINITIONS].contains(&entry.resource.as_str()) && object::may_hide_deletion(&kv) {
+            entry.live = Some(Live::of(&kv));
+            // Only a missing object counts as left out.
+            entry.omission = None;
+
+            if matches!(entry.resource.as_str(), NAMESPACES | DEFINITIONS) && object::may_hide_deletion(&kv) {
                 self.unreadable_scopes.add(&key_text(&kv.key));
             }
-            if entry.resource == DEFINITIONS {
-                self.defined_versions.extend(object::defined_versions(&kv.value).map(|versions| (index, versions)));
+            if entry.resource == DEFINITIONS
+                && let Some(versions) = object::defined_versions(&kv.value)
+            {
+                self.defined_versions.insert(index, versions);
             }
         }
         Ok(())
     }
 
-    /// Looks for the missing owners outside the copy. A reference has no resource, so all keys are searched.
+    /// Looks in the live cluster for the owners that are not in the copy, and marks those found as [`Owner::Outside`].
     fn find_outside_owners(&mut self) -> Result<()> {
-        let returning = self.entries.iter().filter(|entry| entry.returns());
-        let owners = returning.flat_map(|entry| entry.references().iter().zip(&entry.owners));
-        let missing = owners.filter(|(_, owner)| matches!(owner, Owner::Missing));
-        let mut namesakes: HashMap<String, Vec<Namesake>> =
-            missing.map(|(reference, _)| (reference.name.clone(), Vec::new())).collect();
-        if namesakes.is_empty() {
-            return Ok(());
-        }
-        let all = Selection::prefix(self.scope.root.clone());
-        let mut keys: Vec<Vec<u8>> = Vec::new();
-        for kv in self.cluster.scan(all.range(), ReadAt::Now, Fields::KeysOnly) {
-            let key = kv?.key;
-            let path = self
-                .scope
-                .path(&key)
-                .filter(|path| path.namespace.is_none() || self.scope.kind == ScopeKind::Definition);
-            keys.extend(path.filter(|path| namesakes.contains_key(path.name)).map(|_| key.to_vec()));
-        }
-        for key in keys {
-            if let Some((kv, path)) = self.cluster.get(&key)?.zip(self.scope.path(&key)) {
-                let namesake = Namesake { resource: path.resource.to_owned(), live: Live::of(&kv) };
-                namesakes.entry(path.name.to_owned()).or_default().push(namesake);
+        let mut missing_names = HashSet::new();
+        for entry in self.entries.iter().filter(|entry| entry.returns()) {
+            for (reference, owner) in entry.references().iter().zip(&entry.owners) {
+                if matches!(owner, Owner::Missing) {
+                    missing_names.insert(reference.name.as_str());
+                }
             }
         }
-        for Entry { object, owners, .. } in &mut self.entries {
-            let references = object.iter().flat_map(|object| &object.owners);
-            for (reference, owner) in references.zip(owners).filter(|(_, owner)| matches!(owner, Owner::Missing)) {
-                let is_owner = |Namesake { resource, live }: &&Namesake| match &live.uid {
-                    Some(uid) => *uid == reference.uid,
-                    None => graph::may_store(resource, &reference.kind),
-                };
-                if let Some(found) = namesakes.get(&reference.name).into_iter().flatten().find(is_owner) {
+        if missing_names.is_empty() {
+            return Ok(());
+        }
+        let namesakes = self.live_objects_named(&missing_names)?;
+
+        for entry in &mut self.entries {
+            let Some(object) = &entry.object else { continue };
+            for (reference, owner) in object.owners.iter().zip(&mut entry.owners) {
+                if matches!(owner, Owner::Missing)
+                    && let Some(candidates) = namesakes.get(&reference.name)
+                    && let Some(found) = candidates.iter().find(|candidate| candidate.matches(reference))
+                {
                     *owner = Owner::Outside(found.live.clone());
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns the live objects that have one of `names` and may own an object of the scope, by their names. An owner
+    /// reference has no resource, so all keys are searched.
+    fn live_objects_named(&self, names: &HashSet<&str>) -> Result<HashMap<String, Vec<Namesake>>> {
+        let mut keys: Vec<Vec<u8>> = Vec::new();
+        for kv in self.cluster.scan(self.scope.all_keys().range(), ReadAt::Now, Fields::KeysOnly) {
+            let key = kv?.key;
+            let Some(path) = self.scope.path(&key) else { continue };
+            // Outside of a namespace, only cluster-scoped objects can own its objects.
+            let may_own = path.namespace.is_none() || self.scope.kind == ScopeKind::Definition;
+            if may_own && names.contains(path.name) {
+                keys.push(key.to_vec());
+            }
+        }
+
+        let mut namesakes: HashMap<String, Vec<Namesake>> = HashMap::new();
+        for key in keys {
+            let Some(kv) = self.cluster.get(&key)? else { continue };
+            let Some(path) = self.scope.path(&key) else { continue };
+            let namesake = Namesake { resource: path.resource.to_owned(), live: Live::of(&kv) };
+            namesakes.entry(path.name.to_owned()).or_default().push(namesake);
+        }
+        Ok(namesakes)
     }
 
     /// Leaves out the Services whose cluster IP or node port another Service has now. They would take that one's
@@ -221,34 +268,42 @@ impl<'a> Surveyor<'a> {
         if !self.services.keys().any(|index| self.entries[*index].returns()) {
             return Ok(());
         }
-        let mut ips = HashSet::new();
-        let mut ports = HashSet::new();
+
+        let mut taken_ips = HashSet::new();
+        let mut taken_ports = HashSet::new();
         for kv in self.cluster.scan(self.scope.all_of(SERVICES).range(), ReadAt::Now, Fields::All) {
             let live = Service::decode(&kv?.value).unwrap_or_default();
-            ips.extend(live.cluster_ips);
-            ports.extend(live.node_ports);
+            taken_ips.extend(live.cluster_ips);
+            taken_ports.extend(live.node_ports);
         }
-        for (index, Service { cluster_ips, node_ports, .. }) in &self.services {
-            if cluster_ips.iter().any(|ip| ips.contains(ip)) || node_ports.iter().any(|port| ports.contains(port)) {
+
+        for (index, service) in &self.services {
+            let is_ip_taken = service.cluster_ips.iter().any(|ip| taken_ips.contains(ip));
+            let is_port_taken = service.node_ports.iter().any(|port| taken_ports.contains(port));
+            if is_ip_taken || is_port_taken {
                 self.entries[*index].omit(Omission::AddressTaken);
             }
         }
         Ok(())
     }
 
-    /// Leaves out the objects of a CRD whose namespace is gone. Nothing would ever delete them.
+    /// Leaves out the objects of a CRD whose namespace is gone or terminating. Nothing would ever delete them.
     fn omit_without_namespace(&mut self) -> Result<()> {
-        let mut has_namespace = HashMap::new();
+        let mut is_usable_by_name = HashMap::new();
         for entry in self.entries.iter_mut().filter(|entry| entry.returns()) {
             let Some(name) = &entry.namespace else { continue };
-            if !has_namespace.contains_key(name) {
+            if !is_usable_by_name.contains_key(name) {
                 let live = self.cluster.get(&self.scope.key_of(NAMESPACES, name))?;
-                if let Some(kv) = live.as_ref().filter(|kv| object::may_hide_deletion(kv)) {
+                if let Some(kv) = &live
+                    && object::may_hide_deletion(kv)
+                {
                     self.unreadable_scopes.add(&key_text(&kv.key));
                 }
-                has_namespace.insert(name.clone(), live.is_some_and(|kv| !Live::of(&kv).is_terminating));
+                let is_usable = live.is_some_and(|kv| !Live::of(&kv).is_terminating);
+                is_usable_by_name.insert(name.clone(), is_usable);
             }
-            if !has_namespace[name] {
+
+            if !is_usable_by_name[name] {
                 entry.omit(Omission::NamespaceGone);
             }
         }
@@ -257,10 +312,10 @@ impl<'a> Surveyor<'a> {
 
     fn returning_pods(&self) -> ReturningPods {
         let mut pods = ReturningPods::default();
-        for (index, entry) in
-            self.entries.iter().enumerate().filter(|(_, entry)| entry.resource == PODS && entry.returns())
-        {
-            pods.add(&label(entry), entry.object.as_ref(), self.pods.get(&index));
+        for (index, entry) in self.entries.iter().enumerate() {
+            if entry.resource == PODS && entry.returns() {
+                pods.add(&label(entry), entry.object.as_ref(), self.pods.get(&index));
+            }
         }
         pods
     }
@@ -268,35 +323,45 @@ impl<'a> Surveyor<'a> {
     /// Leaves out the custom resources that the API server could not serve. One of an unknown version fails every list.
     fn omit_undefined(&mut self) {
         for index in 0..self.entries.len() {
-            let entry = &self.entries[index];
-            let key = self.scope.definition_key(&entry.resource);
-            let Some(defined_at) = key.and_then(|key| self.index_of(&key)) else { continue };
-            let definition = &self.entries[defined_at];
-            let version = entry.object.as_ref().and_then(|object| object.api_version.rsplit('/').next());
-            let versions = self.defined_versions.get(&defined_at);
-            let is_dropped = version.zip(versions).is_some_and(|(version, all)| !all.iter().any(|one| one == version));
-            if is_dropped
-                || definition.omission.is_some()
-                || definition.live.as_ref().is_some_and(|live| live.is_terminating)
-            {
+            if self.is_undefined(&self.entries[index]) {
                 self.entries[index].omit(Omission::Undefined);
             }
         }
     }
 
+    /// Returns whether an entry's CRD is left out, is being deleted, or no longer defines the entry's version. False if
+    /// the copy has no CRD for the entry.
+    fn is_undefined(&self, entry: &Entry) -> bool {
+        let Some(key) = self.scope.definition_key(&entry.resource) else { return false };
+        let Some(definition_index) = self.index_of(&key) else { return false };
+        let definition = &self.entries[definition_index];
+        if definition.omission.is_some() || definition.is_terminating_now() {
+            return true;
+        }
+
+        let Some(object) = &entry.object else { return false };
+        let Some(defined_versions) = self.defined_versions.get(&definition_index) else { return false };
+        // An apiVersion is `GROUP/VERSION`.
+        let version = object.api_version.rsplit('/').next().unwrap_or_default();
+        !defined_versions.iter().any(|defined| defined == version)
+    }
+
+    /// Returns the entry of the Namespace or the CRD itself. Fails if it is not in the copy, is being deleted now, or
+    /// is left out.
     fn check_scope(&self) -> Result<&Entry> {
         let scope = self.scope;
         let key = self.scope.key();
         let Some(entry) = self.index_of(&key).map(|index| &self.entries[index]) else {
             bail!("{} holds no {scope}: check --kubernetes-prefix", key_text(&key));
         };
-        if entry.live.as_ref().is_some_and(|live| live.is_terminating) {
+        if entry.is_terminating_now() {
             bail!(
                 "the {scope} is still being deleted, and Kubernetes would delete what returns: wait until it \
                  is gone. `{}` shows what it waits for",
                 scope.describe_command()
             );
         }
+
         match (entry.omission, entry.references().first()) {
             (None, _) => Ok(entry),
             (Some(Omission::Ownerless), Some(owner)) => bail!(
@@ -309,27 +374,36 @@ impl<'a> Surveyor<'a> {
                 bail!("the {scope} can't be decoded, so it may have been terminating. {UNCHECKED_RESTORE}")
             }
             (Some(_), _) => {
-                bail!("{} has a lease, so it is no key of Kubernetes: check --kubernetes-prefix", key_text(&key))
+                bail!("{} has a lease, so it is not a Kubernetes object: check --kubernetes-prefix", key_text(&key))
             }
         }
     }
 
-    /// The fate of each volume whose claim returns, by the index of the claim.
+    /// Returns the state of each volume whose claim returns, by the index of the claim.
     fn volume_fates(&self) -> Result<BTreeMap<usize, VolumeFate>> {
         let mut fates = BTreeMap::new();
         for (index, name) in self.claimed_volumes.iter().filter(|(index, _)| self.entries[**index].returns()) {
             let claim_uid = self.entries[*index].object.as_ref().map_or("", |claim| &claim.uid);
             let live = self.cluster.get(&self.scope.key_of("persistentvolumes", name))?;
-            let fate = match live.map(|kv| Volume::decode(&kv.value)) {
+            let fate = match live {
+                Some(kv) => volume_fate(&kv.value, claim_uid),
                 None => VolumeFate::Deleted,
-                Some(None) => VolumeFate::Unknown,
-                Some(Some(volume)) if !["", claim_uid].contains(&volume.claim_uid.as_str()) => VolumeFate::Taken,
-                Some(Some(volume)) if volume.is_reclaimed => VolumeFate::Deleted,
-                Some(Some(_)) => VolumeFate::Retained,
             };
             fates.insert(*index, fate);
         }
         Ok(fates)
+    }
+}
+
+/// Decides whether the claim with `claim_uid` gets back a volume, given the PersistentVolume's live value.
+fn volume_fate(value: &[u8], claim_uid: &str) -> VolumeFate {
+    let Some(volume) = Volume::decode(value) else { return VolumeFate::Unknown };
+    if !volume.claim_uid.is_empty() && volume.claim_uid != claim_uid {
+        VolumeFate::Taken
+    } else if volume.is_reclaimed {
+        VolumeFate::Deleted
+    } else {
+        VolumeFate::Retained
     }
 }
 
@@ -339,6 +413,16 @@ struct Namesake {
     live: Live,
 }
 
+impl Namesake {
+    /// Returns whether this is the owner that a reference names. Without a readable UID, the resource decides.
+    fn matches(&self, reference: &OwnerReference) -> bool {
+        match &self.live.uid {
+            Some(uid) => *uid == reference.uid,
+            None => graph::may_store(&self.resource, &reference.kind),
+        }
+    }
+}
+
 impl Entry {
     /// Reads a key of the copy, as if it were missing now.
     pub(super) fn of(scope: &Scope, kv: &KeyValue) -> Self {
@@ -346,16 +430,19 @@ impl Entry {
         let object = Object::decode(&kv.value);
         let omission = match &object {
             _ if kv.lease != 0 => Some(Omission::Leased),
-            Some(object) if object.deletion_ms.is_some() => Some(Omission::Terminating),
+            Some(object) if object.is_terminating() => Some(Omission::Terminating),
             None if encoding::is_packed(&kv.value) => Some(Omission::Undecodable),
             Some(_) | None => None,
         };
+        // Only the objects of a CRD are spread over several namespaces.
+        let namespace = if scope.kind == ScopeKind::Definition { path.namespace } else { None };
+
         Self {
-            // The key shares its buffer with the value.
+            // The key shares its buffer with the value, which a clone would keep in memory.
             key: Bytes::copy_from_slice(&kv.key),
             resource: path.resource.to_owned(),
             name: path.name.to_owned(),
-            namespace: path.namespace.filter(|_| scope.kind == ScopeKind::Definition).map(str::to_owned),
+            namespace: namespace.map(str::to_owned),
             object,
             create_revision: kv.create_revision,
             mod_revision: kv.mod_revision,
@@ -369,7 +456,7 @@ impl Entry {
 impl Live {
     fn of(kv: &KeyValue) -> Self {
         let object = Object::decode(&kv.value);
-        let is_terminating = object.as_ref().is_some_and(|object| object.deletion_ms.is_some());
+        let is_terminating = object.as_ref().is_some_and(Object::is_terminating);
         Self { uid: object.map(|object| object.uid), is_terminating, create_revision: kv.create_revision }
     }
 }

@@ -159,7 +159,7 @@ fn addresses_and_bindings_are_read_from_protobuf() {
 }
 
 #[test]
-fn the_earlier_moment_is_the_last_before_the_deletion_began() {
+fn the_earlier_revision_is_the_last_before_the_deletion_began() {
     let event = |kind: EventType, mod_revision, value: Vec<u8>| Event {
         r#type: kind.into(),
         kv: Some(KeyValue { mod_revision, value: value.into(), ..KeyValue::default() }),

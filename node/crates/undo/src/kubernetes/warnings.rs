@@ -8,6 +8,7 @@ use super::pods::{PodChoice, ReturningPods};
 use super::{NAMESPACES, ScopeKind};
 use crate::printer::Names;
 
+/// The last resort for objects that the checks leave out.
 pub(super) const UNCHECKED_RESTORE: &str =
     "A restore by KEY or --prefix writes keys without any check if you add --kubernetes-prefix /none";
 
@@ -23,6 +24,7 @@ pub(super) enum VolumeFate {
     Unknown,
 }
 
+/// The results of a survey, from which the plan's summary and warnings are written.
 pub(super) struct Findings<'a> {
     pub(super) entries: &'a [Entry],
     // These two are by the index of the entry.
@@ -35,31 +37,41 @@ pub(super) struct Findings<'a> {
 }
 
 impl Findings<'_> {
+    /// Returns the lines of the plan that say what returns.
     pub(super) fn summary(&self) -> Vec<String> {
-        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-        self.returning().for_each(|entry| *counts.entry(entry.kind()).or_default() += 1);
-        let counts: Vec<String> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
-        let is_missing = self.returning().any(|entry| entry.resource == NAMESPACES);
-        let lines = [
-            (!counts.is_empty()).then(|| format!("Objects that return with their UIDs: {}.", counts.join(", "))),
-            is_missing
-                .then(|| "The Namespace is written last. Until then, controllers can create nothing in it.".to_owned()),
-            (self.kind == ScopeKind::Definition && !counts.is_empty()).then(|| {
-                "Objects of other kinds that these had owned do not return, except by --namespace.".to_owned()
-            }),
-            about(self.claims(VolumeFate::Retained), |names| format!("These get their volumes back: {names}.")),
-        ];
-        lines.into_iter().flatten().collect()
+        let counts = counts_by_kind(self.returning());
+        let mut lines = Vec::new();
+        if !counts.is_empty() {
+            lines.push(format!("Objects that return with their UIDs: {}.", counts.join(", ")));
+        }
+        if self.returning().any(|entry| entry.resource == NAMESPACES) {
+            lines.push("The Namespace is written last. Until then, controllers can create nothing in it.".to_owned());
+        }
+        if self.kind == ScopeKind::Definition && !counts.is_empty() {
+            lines.push(
+                "Objects of other kinds that these objects owned do not return. --namespace restores them.".to_owned(),
+            );
+        }
+        if let Some(names) = labels_if_any(self.claims(VolumeFate::Retained)) {
+            lines.push(format!("These claims get their volumes back: {names}."));
+        }
+        lines
     }
 
+    /// Returns all warnings: first what is left out, then what may go wrong for the objects that return.
     pub(super) fn warnings(&self) -> Vec<String> {
         let omissions: BTreeSet<Omission> = self.entries.iter().filter_map(|entry| entry.omission).collect();
-        let omitted = omissions.into_iter().map(|omission| self.omitted(omission));
-        let others = [self.of_live_objects(), self.of_undecoded_objects(), self.of_volumes(), self.of_workloads()];
-        omitted.chain(others.into_iter().flatten().flatten()).chain(self.pods.warnings(self.choice)).collect()
+        let mut warnings: Vec<String> = omissions.into_iter().map(|omission| self.omission_warning(omission)).collect();
+        self.warn_of_live_objects(&mut warnings);
+        self.warn_of_undecoded_objects(&mut warnings);
+        self.warn_of_volumes(&mut warnings);
+        self.warn_of_services(&mut warnings);
+        warnings.extend(self.pods.warnings(self.choice));
+        warnings
     }
 
-    fn omitted(&self, omission: Omission) -> String {
+    /// Returns the warning that names all objects which are left out for one reason.
+    fn omission_warning(&self, omission: Omission) -> String {
         let entries = || self.entries.iter().filter(|entry| entry.omission == Some(omission));
         let names = labels(entries());
         match omission {
@@ -71,124 +83,137 @@ impl Findings<'_> {
                 "left out, because their namespace is gone or is being deleted: {names}. --namespace restores them"
             ),
             Omission::Undecodable => format!("left out, because they can't be decoded: {names}. {UNCHECKED_RESTORE}"),
-            Omission::LeftToController => format!("left to their controllers: {names}"),
+            Omission::LeftToController => {
+                format!("these Pods are not restored, and are left to their controllers: {names}")
+            }
             Omission::AddressTaken => format!(
                 "left out, because another Service has their cluster IP or node port now: {names}. Apply their \
                  manifests again"
             ),
             Omission::Undefined => format!(
-                "left out, because their CustomResourceDefinition is left out, is being deleted, or lacks their \
-                 version: {names}"
+                "left out, because their CustomResourceDefinition is left out, is being deleted, or no longer defines \
+                 their version: {names}"
             ),
-            Omission::Ownerless => {
-                let owned = |entry: &Entry| match entry.references().first() {
-                    Some(owner) => format!("{} (of {} {})", label(entry), owner.kind, owner.name),
-                    None => label(entry),
-                };
-                format!(
-                    "left out, because their owners are gone, are left out, or have another UID now: {}",
-                    list(entries().map(owned))
-                )
-            }
+            Omission::Ownerless => format!(
+                "left out, because their owners are gone, are left out, or have another UID now: {}",
+                list(entries().map(label_with_owner))
+            ),
             Omission::Disposed => format!("left out, because their controller still exists and manages them: {names}"),
             Omission::Leased => {
-                let kinds: BTreeSet<&str> = entries().map(Entry::kind).collect();
-                let counted = |kind: &str| format!("{} {kind}", entries().filter(|entry| entry.kind() == kind).count());
-                format!("left out, because they have a lease: {}", list(kinds.into_iter().map(counted)))
+                format!("left out, because they have a lease: {}", list(counts_by_kind(entries()).into_iter()))
             }
         }
     }
 
-    fn of_live_objects(&self) -> Vec<Option<String>> {
+    /// Warns of the objects whose keys exist now, and of a namespace in which controllers may race with the restore.
+    fn warn_of_live_objects(&self, warnings: &mut Vec<String>) {
+        if let Some(names) = labels_if_any(self.entries.iter().filter(|entry| entry.is_replaced())) {
+            warnings
+                .push(format!("these objects were created anew, and are kept with the new UID and contents: {names}"));
+        }
+        if let Some(names) = labels_if_any(self.entries.iter().filter(|entry| entry.is_terminating_now())) {
+            warnings.push(format!("these objects are being deleted now: {names}. Restore again once they are gone"));
+        }
+
+        if self.returning().next().is_none() {
+            return;
+        }
         let namespaces = || self.entries.iter().filter(|entry| entry.resource == NAMESPACES);
-        let replaced = self.entries.iter().filter(|entry| entry.is_replaced());
-        let terminating =
-            self.entries.iter().filter(|entry| entry.live.as_ref().is_some_and(|live| live.is_terminating));
-        let is_raced = self.returning().next().is_some();
-        vec![
-            about(replaced, |names| format!("created anew, and kept with the new UID and contents: {names}")),
-            about(terminating, |names| format!("being deleted now: {names}. Restore again once they are gone")),
-            about(namespaces().filter(|entry| entry.live.is_some() && is_raced), |name| {
-                format!("the {name} exists, so a controller may create an object before the old one is back")
-            }),
-            about(namespaces().filter(|entry| entry.is_replaced() && is_raced), |name| {
-                format!("if the new {name} holds nothing that you need, delete it first, so that all UIDs return")
-            }),
-        ]
+        if let Some(name) = labels_if_any(namespaces().filter(|entry| entry.live.is_some())) {
+            warnings
+                .push(format!("the {name} exists, so a controller may create an object before the old one is back"));
+        }
+        if let Some(name) = labels_if_any(namespaces().filter(|entry| entry.is_replaced())) {
+            warnings.push(format!(
+                "if the new {name} holds nothing that you need, delete it first, so that all UIDs return"
+            ));
+        }
     }
 
-    fn of_undecoded_objects(&self) -> Vec<Option<String>> {
-        let undecoded = || self.returning().filter(|entry| entry.object.is_none());
-        let has_keys = !self.encryption_keys.is_empty() && undecoded().next().is_some();
-        vec![
-            about(undecoded(), |names| {
-                format!(
-                    "encrypted, or in an unknown format: {names}. They return as they are, and late. \
-                     Their owners, addresses and volumes are not checked, nor whether they were being deleted"
-                )
-            }),
-            has_keys.then(|| {
-                format!(
-                    "the API server's encryption configuration must still have {}. \
-                     Otherwise it can't list these resources, in any namespace",
-                    list(self.encryption_keys.iter().cloned())
-                )
-            }),
-        ]
+    /// Warns of the objects that return although they can't be decoded, and names the encryption keys that they need.
+    fn warn_of_undecoded_objects(&self, warnings: &mut Vec<String>) {
+        let Some(names) = labels_if_any(self.returning().filter(|entry| entry.object.is_none())) else { return };
+        warnings.push(format!(
+            "these objects are encrypted, or in an unknown format: {names}. They are restored unchanged, after the \
+             readable ones. Their owners, addresses, volumes and deletionTimestamp are not checked"
+        ));
+
+        if !self.encryption_keys.is_empty() {
+            warnings.push(format!(
+                "the API server's encryption configuration must still have {}. \
+                 Otherwise it can't list these resources, in any namespace",
+                list(self.encryption_keys.iter().cloned())
+            ));
+        }
     }
 
-    fn of_volumes(&self) -> Vec<Option<String>> {
-        vec![
-            about(self.claims(VolumeFate::Deleted), |names| {
-                format!(
-                    "the volumes of these claims are deleted, or being deleted, and their contents do not return: \
-                     {names}. Restore them from your storage's snapshots, or delete the claims to get empty volumes"
-                )
-            }),
-            about(self.claims(VolumeFate::Taken), |names| {
-                format!("other claims have the volumes of these now: {names}")
-            }),
-            about(self.claims(VolumeFate::Unknown), |names| {
-                format!("the volumes of these claims can't be decoded, so check that they are retained: {names}")
-            }),
-        ]
+    /// Warns of the returning claims that may not get their volumes back.
+    fn warn_of_volumes(&self, warnings: &mut Vec<String>) {
+        if let Some(names) = labels_if_any(self.claims(VolumeFate::Deleted)) {
+            warnings.push(format!(
+                "the volumes of these claims are deleted, or being deleted, and their contents do not return: \
+                 {names}. Restore them from your storage's snapshots, or delete the claims to get empty volumes"
+            ));
+        }
+        if let Some(names) = labels_if_any(self.claims(VolumeFate::Taken)) {
+            warnings.push(format!("the volumes of these claims are bound to other claims now: {names}"));
+        }
+        if let Some(names) = labels_if_any(self.claims(VolumeFate::Unknown)) {
+            warnings.push(format!(
+                "the volumes of these claims can't be decoded, so check that they are retained: {names}"
+            ));
+        }
     }
 
-    fn of_workloads(&self) -> Vec<Option<String>> {
-        let services = |is_meant: fn(&Service) -> bool| {
-            let meant = self.services.iter().filter(move |(_, service)| is_meant(service));
-            meant.map(|(index, _)| &self.entries[*index]).filter(|entry| entry.returns())
-        };
-        vec![
-            about(services(|service| !service.node_ports.is_empty()), |names| {
-                format!("the API server takes up to three minutes to reserve the node ports of these again: {names}")
-            }),
-            about(services(|service| service.is_load_balancer), |names| {
-                format!("these get new load balancers, perhaps with other addresses: {names}")
-            }),
-        ]
+    /// Warns of the returning Services that have node ports or a load balancer.
+    fn warn_of_services(&self, warnings: &mut Vec<String>) {
+        if let Some(names) = labels_if_any(self.returning_services(|service| !service.node_ports.is_empty())) {
+            warnings.push(format!(
+                "the API server takes up to three minutes to reserve the node ports of these Services again: {names}"
+            ));
+        }
+        if let Some(names) = labels_if_any(self.returning_services(|service| service.is_load_balancer)) {
+            warnings.push(format!("these Services get new load balancers, perhaps with other addresses: {names}"));
+        }
     }
 
     fn returning(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| entry.returns())
     }
 
+    fn returning_services(&self, is_wanted: fn(&Service) -> bool) -> impl Iterator<Item = &Entry> {
+        let wanted = self.services.iter().filter(move |(_, service)| is_wanted(service));
+        wanted.map(|(index, _)| &self.entries[*index]).filter(|entry| entry.returns())
+    }
+
+    /// Returns the returning PersistentVolumeClaims whose volumes are in the given state.
     fn claims(&self, fate: VolumeFate) -> impl Iterator<Item = &Entry> {
         self.volumes.iter().filter(move |(_, found)| **found == fate).map(|(index, _)| &self.entries[*index])
     }
 }
 
-/// The warning about live namespaces and CRDs that may be terminating.
+/// Returns the warning about live namespaces and CRDs that may be terminating. `None` if there are none.
 pub(super) fn unreadable_now(scopes: &Names) -> Option<String> {
     let names = scopes.text()?;
     Some(format!("these exist, but can't be read, so check with kubectl that they are not terminating: {names}"))
 }
 
-/// A sentence that names objects. `None` if there are none.
-fn about<'a>(entries: impl Iterator<Item = &'a Entry>, sentence: impl FnOnce(String) -> String) -> Option<String> {
-    Some(labels(entries)).filter(|names| !names.is_empty()).map(sentence)
+/// Counts objects by kind. Returns texts such as "2 Pod", sorted by kind.
+fn counts_by_kind<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<String> {
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+    for entry in entries {
+        *counts.entry(entry.kind()).or_default() += 1;
+    }
+    counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect()
 }
 
+/// Lists objects for a message. Returns `None` if there are none.
+fn labels_if_any<'a>(entries: impl Iterator<Item = &'a Entry>) -> Option<String> {
+    let names = labels(entries);
+    if names.is_empty() { None } else { Some(names) }
+}
+
+/// Lists objects for a message, each by its kind and name.
 pub(super) fn labels<'a>(entries: impl Iterator<Item = &'a Entry>) -> String {
     list(entries.map(label))
 }
@@ -200,8 +225,19 @@ pub(super) fn label(entry: &Entry) -> String {
     }
 }
 
+/// Names an object and its first owner.
+fn label_with_owner(entry: &Entry) -> String {
+    match entry.references().first() {
+        Some(owner) => format!("{} (of {} {})", label(entry), owner.kind, owner.name),
+        None => label(entry),
+    }
+}
+
+/// Joins names for a message. [`Names`] shortens a long list.
 pub(super) fn list(names: impl Iterator<Item = String>) -> String {
     let mut all = Names::default();
-    names.for_each(|name| all.add(&name));
+    for name in names {
+        all.add(&name);
+    }
     all.text().unwrap_or_default()
 }

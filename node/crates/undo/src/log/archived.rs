@@ -28,7 +28,7 @@ const STEP_REVISIONS: i64 = 4_096;
 struct Rows {
     query: Query,
     /// Whether the writes without a time may be later than `--since`.
-    takes_undated: bool,
+    includes_undated: bool,
     page: LogPage,
     entries: Vec<LogEntry>,
     /// All revisions up to this one are read, or are in a gap.
@@ -36,21 +36,30 @@ struct Rows {
     gaps: Vec<RangeInclusive<i64>>,
 }
 
+/// Reads sections of the archive, the newest first, until there are enough rows.
 pub(super) fn read(
     mut history: ArchivedChanges<'_>,
     query: &Query,
     line: &CommandLine,
     warnings: &Warnings,
 ) -> Result<Log> {
-    let line = history.cluster_name().map_or_else(|| line.clone(), |name| line.with("--cluster", format!("{name:x}")));
+    let line = match history.cluster_name() {
+        Some(name) => line.with("--cluster", format!("{name:x}")),
+        None => line.clone(),
+    };
     let sections = history.sections();
     if query.since.is_some() && sections.iter().any(|section| section.taken_ms == 0) {
         bail!(UsageError("a snapshot records no times: leave out --since".to_owned()));
     }
-    let (mut entries, mut bytes, mut next) = (Vec::new(), 0, None);
-    let (mut after, mut oldest_ms) = (Revision::INITIAL.0, 0);
+
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    // The log lists the writes after this revision.
+    let mut after = Revision::INITIAL.0;
+    let mut oldest_ms = 0;
+    let mut next = None;
     let mut has_read_all = sections.is_empty();
-    for (number, section) in sections.iter().enumerate() {
+    for (index, section) in sections.iter().enumerate() {
         bytes += section.bytes;
         if query.since.is_none() && !entries.is_empty() && bytes > UNASKED_BYTES_MAX {
             // The oldest full backup has writes from before its own time.
@@ -58,55 +67,71 @@ pub(super) fn read(
             next = Some(line.with("--since", date::exact(since_ms)));
             break;
         }
-        if number > 0 {
-            output::say(&format!("Reading on from the full backup of {}.", date::text(section.taken_ms)));
+        if index > 0 {
+            output::say(&format!("Reading older writes from the full backup of {}.", date::text(section.taken_ms)));
         }
-        let (older, mut gaps) =
-            history.read(section.after, section.through, Rows::new(query, section))?.0.finish(section);
+
+        let (rows, _) = history.read(section.after, section.through, Rows::new(query, section))?;
+        let (older, mut gaps) = rows.finish(section);
         match query.keys {
             Selection::Key(_) => entries.extend(older),
             Selection::Prefix { .. } => bursts::append_page(&mut entries, older),
         }
-        // The history before the oldest backup is no gap.
-        has_read_all = number + 1 == sections.len();
-        let before_all = has_read_all && gaps.first().is_some_and(|gap| *gap.start() <= section.full_revision);
-        after = if before_all { *gaps.remove(0).end() } else { section.after };
+
+        // The history before the oldest backup is not a gap.
+        has_read_all = index + 1 == sections.len();
+        let begins_before_backups =
+            has_read_all && gaps.first().is_some_and(|gap| *gap.start() <= section.full_revision);
+        after = if begins_before_backups { *gaps.remove(0).end() } else { section.after };
         oldest_ms = section.taken_ms;
         for gap in gaps {
-            let lacking = revisions_text(*gap.start(), *gap.end());
-            warnings.add(format!("the backups lack {lacking}, so the log does too; `kuorum backup list` shows why"));
+            let missing = revisions_text(*gap.start(), *gap.end());
+            warnings.add(format!(
+                "the backups lack {missing}, so those writes are not listed; `kuorum backup list` shows why"
+            ));
         }
-        let is_whole = |entry: &&LogEntry| !bursts::may_reach(entry, section.after, section.taken_ms);
-        if entries.iter().filter(is_whole).count() > query.limit
-            || query.since.is_some_and(|since| since >= section.taken_ms)
-        {
+
+        // A row that may continue in the older section is not complete yet.
+        let complete_rows =
+            entries.iter().filter(|entry| !bursts::may_reach(entry, section.after, section.taken_ms)).count();
+        let has_reached_since = query.since.is_some_and(|since| since >= section.taken_ms);
+        if complete_rows > query.limit || has_reached_since {
             break;
         }
     }
     let has_more = keep_newest(&mut entries, query.limit);
-    let mut text = match sections.first() {
-        Some(newest) if after < newest.through => {
-            let later = if newest.taken_ms > 0 { " `kuorum backup now` adds later ones." } else { "" };
-            format!("This log is of {}.{later}", revisions_text(after + 1, newest.through))
-        }
-        Some(_) | None => "The source has no history.".to_owned(),
-    };
-    text.extend(next.iter().map(|next| format!(" Earlier writes are in older backups. Read those too: {next}")));
-    if let Some(earlier) = history.predecessor().filter(|_| has_read_all) {
+
+    let mut text = coverage_text(&sections, after);
+    if let Some(next) = &next {
+        text += &format!(" Earlier writes are in older backups. Read those too: {next}");
+    }
+    if has_read_all && let Some(earlier) = history.predecessor() {
         let command = line.with("--cluster", format!("{:x}", earlier.id));
         let described = describe_cluster(&earlier);
         text += &format!(" An earlier cluster has backups here ({described}). Read those too: {command}");
         next = Some(command);
     }
+
     let compact_revision = if after > Revision::INITIAL.0 { after } else { 0 };
     Ok(Log { entries, has_more, end: End { compact_revision, oldest_ms, text, next }, warnings: Vec::new(), line })
+}
+
+/// Says which revisions the log covers: those after `after`, up to the end of the newest section.
+fn coverage_text(sections: &[Section], after: i64) -> String {
+    match sections.first() {
+        Some(newest) if after < newest.through => {
+            let later = if newest.taken_ms > 0 { " `kuorum backup now` adds later ones." } else { "" };
+            format!("This log covers {}.{later}", revisions_text(after + 1, newest.through))
+        }
+        Some(_) | None => "The backups or the snapshot in --from have no history of writes.".to_owned(),
+    }
 }
 
 impl Rows {
     fn new(query: &Query, section: &Section) -> Self {
         Self {
             query: query.clone(),
-            takes_undated: query.since.is_none_or(|since| since < section.taken_ms),
+            includes_undated: query.since.is_none_or(|since| since < section.taken_ms),
             page: LogPage::default(),
             entries: Vec::new(),
             read_to: section.after,
@@ -114,36 +139,50 @@ impl Rows {
         }
     }
 
+    /// Returns the section's rows, and the ranges of revisions that the archive does not have.
     fn finish(mut self, section: &Section) -> (Vec<LogEntry>, Vec<RangeInclusive<i64>>) {
-        self.skip_to(section.through);
+        self.record_gap_through(section.through);
         self.close_page();
         (self.entries, self.gaps)
     }
 
-    fn skip_to(&mut self, revision: i64) {
-        if revision > self.read_to {
-            let continued = self.gaps.pop_if(|gap| *gap.end() == self.read_to);
-            self.gaps.push(continued.map_or(self.read_to + 1, |gap| *gap.start())..=revision);
+    /// Records the unread revisions up to `revision` as a gap. It extends the previous gap if the two touch.
+    fn record_gap_through(&mut self, revision: i64) {
+        if revision <= self.read_to {
+            return;
         }
+        let first = match self.gaps.pop_if(|gap| *gap.end() == self.read_to) {
+            Some(previous) => *previous.start(),
+            None => self.read_to + 1,
+        };
+        self.gaps.push(first..=revision);
     }
 
+    /// Adds to the page one entry for each request in `part` that has writes which the query asks for.
     fn read_step(&mut self, part: HistoryPart<'_>) -> Result<()> {
-        let (mut open, mut requests) = (None::<LogEntry>, Vec::new());
+        let mut requests = Vec::new();
+        let mut current: Option<LogEntry> = None;
         part.visit(&mut |write: Write<'_>| {
-            if self.query.keys.contains(write.key)
-                && (write.change == KeyChange::Deleted || !self.query.is_deletes_only)
-            {
-                requests.extend(open.take_if(|request| request.last_revision != write.revision.0));
-                write.count(&mut open, part.store)?;
+            let is_wanted_kind = write.change == KeyChange::Deleted || !self.query.is_deletes_only;
+            if !is_wanted_kind || !self.query.keys.contains(write.key) {
+                return Ok(());
             }
+            // The writes of one request have the same revision.
+            if let Some(finished) = current.take_if(|request| request.last_revision != write.revision.0) {
+                requests.push(finished);
+            }
+            write.count(&mut current, part.store)?;
             Ok(())
         })?;
-        for request in requests.into_iter().chain(open) {
+        requests.extend(current);
+
+        for request in requests {
             let dated = part.time_of(request.last_revision);
             let at_ms = dated.map_or(0, |dated| dated.at_ms);
-            let uncertainty_ms =
-                dated.map(DatedRevisions::uncertainty_ms).filter(|ms| *ms > CERTAIN_MS_MAX).unwrap_or(0);
-            let is_wanted = if at_ms == 0 { self.takes_undated } else { self.query.since < Some(at_ms) };
+            let uncertainty_ms = dated.map_or(0, DatedRevisions::uncertainty_ms);
+            let uncertainty_ms = if uncertainty_ms > CERTAIN_MS_MAX { uncertainty_ms } else { 0 };
+            let is_wanted =
+                if at_ms == 0 { self.includes_undated } else { self.query.since.is_none_or(|since| since < at_ms) };
             if is_wanted {
                 self.page.push(LogEntry { first_ms: at_ms, last_ms: at_ms, uncertainty_ms, ..request });
             }
@@ -151,7 +190,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Keeps the newest rows, and those that may overlap them.
+    /// Turns the page into rows. Of all rows so far, it keeps the newest, and those that may overlap them.
     fn close_page(&mut self) {
         let page = std::mem::take(&mut self.page);
         let older = std::mem::take(&mut self.entries);
@@ -161,6 +200,7 @@ impl Rows {
             self.entries = page.bursts();
             bursts::append_page(&mut self.entries, older);
         }
+
         let mut newest = self.entries.clone();
         keep_newest(&mut newest, self.query.limit.saturating_add(1));
         let first = newest.iter().map(|entry| entry.first_revision).min().unwrap_or_default();
@@ -174,7 +214,8 @@ impl HistorySink for Rows {
     }
 
     fn read(&mut self, part: HistoryPart<'_>) -> Result<()> {
-        self.skip_to(part.after);
+        self.record_gap_through(part.after);
+
         let mut after = part.after;
         while after < part.through {
             self.read_step(part.within(after, after + STEP_REVISIONS))?;

@@ -20,60 +20,76 @@ use crate::source::point_in_time;
 /// The most entries that a member returns in one page.
 const PAGE_ENTRIES_MAX: u32 = 1_000;
 
+/// Reads the rows from the member's history. If older writes are compacted, the log names the backups that have them.
 pub(super) fn read(cluster: &Cluster, query: &Query, line: &CommandLine) -> Result<Log> {
-    let start =
-        point_in_time(cluster, MomentRequest { at_ms: query.since.map_or(0, |since| since.max(1)), revision: 0 })?;
-    if let Some(since) = query.since.filter(|since| *since > start.now_ms) {
+    // In the request, 0 means that no time is given.
+    let at_ms = query.since.map_or(0, |since| since.max(1));
+    let start = point_in_time(cluster, MomentRequest { at_ms, revision: 0 })?;
+    if let Some(since) = query.since
+        && since > start.now_ms
+    {
         bail!(
             "--since {} is in the future: the member's clock is at {}",
             date::exact(since),
             date::exact(start.now_ms)
         );
     }
-    let after = query.since.map_or(0, |_| start.revision);
+
+    let after = if query.since.is_some() { start.revision } else { 0 };
     let reader = LogReader { cluster, after, start, is_deletes_only: query.is_deletes_only, limit: query.limit };
     let mut entries = match &query.keys {
         Selection::Key(key) => reader.versions(key)?,
         Selection::Prefix { prefix, .. } => reader.bursts(prefix)?,
     };
     let has_more = keep_newest(&mut entries, query.limit);
+
     let MomentResponse { compact_revision, oldest_ms, .. } = point_in_time(cluster, MomentRequest::default())?;
-    let mut end = End { compact_revision, oldest_ms, text: String::new(), next: None };
-    end.text = match compact_revision {
+    let mut text = match compact_revision {
         0 => "The live history is complete: nothing is compacted.".to_owned(),
         _ => format!("The live history begins after revision {compact_revision} ({}).", date::text(oldest_ms)),
     };
+    let mut next = None;
     if after < compact_revision {
         let hint = BackupsHint::of(cluster, PointInTime::Revision(compact_revision));
-        let may_be_cut = entries.iter().any(|entry| bursts::may_reach(entry, compact_revision, oldest_ms));
-        let cut = if may_be_cut { " The oldest rows may have begun before that." } else { "" };
-        end.text = format!("{}{cut} Earlier writes are only in backups. {}", end.text, hint.advice(line));
-        end.next = Some(hint.applied_to(line));
+        if entries.iter().any(|entry| bursts::may_reach(entry, compact_revision, oldest_ms)) {
+            text += " The oldest rows may have begun before that.";
+        }
+        text += &format!(" Earlier writes are only in backups. {}", hint.advice(line));
+        next = Some(hint.applied_to(line));
     }
-    let warnings = Vec::from_iter(permission_warning(cluster, &query.keys, &entries)?);
-    Ok(Log { entries, has_more, end, warnings, line: line.clone() })
+
+    let mut warnings = Vec::new();
+    if has_unreadable_row(cluster, &query.keys, &entries)? {
+        warnings.push(
+            "you may read only a part of these keys, so the commands of some rows will be refused. Run them with a \
+             KEY or --prefix that you may read"
+                .to_owned(),
+        );
+    }
+    Ok(Log { entries, has_more, end: End { compact_revision, oldest_ms, text, next }, warnings, line: line.clone() })
 }
 
-/// The log shows the keys that the user may read. A restore must read its whole prefix.
-fn permission_warning(cluster: &Cluster, keys: &Selection, entries: &[LogEntry]) -> Result<Option<String>> {
+/// Returns whether the user may not read the whole prefix of some row. The log shows the keys that the user may read,
+/// but a restore must read its whole prefix.
+fn has_unreadable_row(cluster: &Cluster, keys: &Selection, entries: &[LogEntry]) -> Result<bool> {
     if may_read(cluster, keys)? {
-        return Ok(None);
+        return Ok(false);
     }
     for entry in entries {
         if !may_read(cluster, &Selection::prefix(entry.common_prefix.clone()))? {
-            let text = "you may read only a part of these keys, so the commands of some rows will be refused. Run \
-                        them with a KEY or --prefix that you may read";
-            return Ok(Some(text.to_owned()));
+            return Ok(true);
         }
     }
-    Ok(None)
+    Ok(false)
 }
 
+/// Returns whether the user has read permission for all selected keys. It finds out by counting them.
 fn may_read(cluster: &Cluster, keys: &Selection) -> Result<bool> {
     let request = RangeRequest { count_only: true, ..cluster::range_request(keys.range()) };
     match cluster.call(async |service| cluster::kv(service).range(request.clone()).await) {
+        Ok(_) => Ok(true),
         Err(error) if cluster::is_denied(&error) => Ok(false),
-        answer => answer.map(|_| true),
+        Err(error) => Err(error),
     }
 }
 
@@ -87,10 +103,12 @@ struct LogReader<'a> {
 }
 
 impl LogReader<'_> {
+    /// Returns the rows of the keys below a prefix, the newest first.
     fn bursts(&self, prefix: &Bytes) -> Result<Vec<LogEntry>> {
         let newest = self.start.current_revision;
         let total = (newest - self.after.max(self.start.compact_revision)).unsigned_abs();
         let mut progress = Progress::of_items("reading revisions", total);
+
         let mut entries = Vec::new();
         let mut request = LogRequest {
             prefix: prefix.clone(),
@@ -110,41 +128,50 @@ impl LogReader<'_> {
         }
     }
 
-    /// Whether more bursts than are shown have begun. The others may continue at the next revision.
-    fn has_enough(&self, entries: &[LogEntry], next: i64) -> Result<bool> {
+    /// Returns whether more than `limit` rows are complete. A row is incomplete if it may continue at `next_revision`,
+    /// where the next, older page begins.
+    fn has_enough(&self, entries: &[LogEntry], next_revision: i64) -> Result<bool> {
         if entries.len() <= self.limit {
             return Ok(false);
         }
-        let at_ms = self.point_of(next)?.at_ms;
-        Ok(entries.iter().filter(|entry| !bursts::may_reach(entry, next, at_ms)).count() > self.limit)
+        let at_ms = self.time_of(next_revision)?.at_ms;
+        let complete_rows = entries.iter().filter(|entry| !bursts::may_reach(entry, next_revision, at_ms)).count();
+        Ok(complete_rows > self.limit)
     }
 
-    /// An entry for each write of one key.
+    /// Returns a row for each write of one key, the newest first.
     fn versions(&self, key: &Bytes) -> Result<Vec<LogEntry>> {
         let newest = self.start.current_revision;
         let mut progress = Progress::of_items("reading versions", 0);
-        let (mut entries, mut is_after_delete) = (Vec::<LogEntry>::new(), false);
+        let mut entries: Vec<LogEntry> = Vec::new();
+        let mut has_just_added_delete = false;
         let mut request = HistoryRequest { key: key.clone(), revision: newest, limit: PAGE_ENTRIES_MAX };
         let client = |service| KeysClient::new(service).max_decoding_message_size(usize::MAX);
+
         while request.revision > self.after && entries.len() <= self.limit {
             let page = match self.cluster.call(async |service| client(service).history(request.clone()).await) {
                 Err(error) if cluster::refusal(&error).is_some_and(cluster::is_compacted) => break,
                 page => page?,
             };
+
             for event in page.events {
                 let is_delete = event.r#type() == EventType::Delete;
                 let kv = event.kv.unwrap_or_default();
-                let is_wanted =
-                    kv.mod_revision > self.after.max(page.compact_revision) && (is_delete || !self.is_deletes_only);
                 progress.add(1);
-                if let Some(delete) = entries.last_mut().filter(|_| std::mem::take(&mut is_after_delete)) {
+
+                // A delete has no lease of its own. This older version is the one that it deleted.
+                if has_just_added_delete && let Some(delete) = entries.last_mut() {
                     delete.is_leased = kv.lease != 0;
                 }
-                if !is_wanted || entries.len() > self.limit {
+                has_just_added_delete = false;
+
+                let is_in_range = kv.mod_revision > self.after.max(page.compact_revision);
+                let is_wanted_kind = is_delete || !self.is_deletes_only;
+                if !is_in_range || !is_wanted_kind || entries.len() > self.limit {
                     continue;
                 }
-                is_after_delete = is_delete;
-                let MomentResponse { at_ms, uncertainty_ms, .. } = self.point_of(kv.mod_revision)?;
+
+                let MomentResponse { at_ms, uncertainty_ms, .. } = self.time_of(kv.mod_revision)?;
                 entries.push(LogEntry {
                     first_revision: kv.mod_revision,
                     last_revision: kv.mod_revision,
@@ -157,13 +184,15 @@ impl LogReader<'_> {
                     common_prefix: key.clone(),
                     is_leased: false,
                 });
+                has_just_added_delete = is_delete;
             }
             request.revision = page.next_revision;
         }
         Ok(entries)
     }
 
-    fn point_of(&self, revision: i64) -> Result<MomentResponse> {
+    /// Asks the member when a revision was written.
+    fn time_of(&self, revision: i64) -> Result<MomentResponse> {
         point_in_time(self.cluster, MomentRequest { at_ms: 0, revision })
     }
 }

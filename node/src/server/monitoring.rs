@@ -28,9 +28,38 @@ use super::url_texts;
 /// The least time between two saves, and between two attempts on a disk that fails.
 const SAVE_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-const STOPPED: &str = "was stopped";
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The kind of the events that record a start or a stop of this member.
+const RESTART_KIND: &str = "restart";
+/// The end of the text of a stop event. It is stored in the events file, so it must not change.
+const STOPPED: &str = "was stopped";
+/// How a waiting member of an older build begins its answer if its data is corrupt.
+const OLDER_BUILD_CORRUPT: &[u8] = b"its data is corrupt";
+
+/// What an event of [`RESTART_KIND`] records.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RestartEvent {
+    Started,
+    Stopped,
+}
+
+impl RestartEvent {
+    /// Classifies a saved event. The events file has only the text to distinguish a start from a stop. Returns `None`
+    /// for an event of another kind.
+    fn parse(event: &ClusterEvent) -> Option<Self> {
+        if event.kind != RESTART_KIND {
+            return None;
+        }
+        if event.text.ends_with(STOPPED) { Some(Self::Stopped) } else { Some(Self::Started) }
+    }
+}
+
+/// Returns the phase of a waiting member of an older build, which reports it only as a text.
+fn parse_older_build_phase(answer: &[u8]) -> Phase {
+    if answer.starts_with(OLDER_BUILD_CORRUPT) { Phase::Corrupt } else { Phase::NoData }
+}
 
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.
 pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> io::Result<(Monitor, JoinHandle<()>)> {
@@ -40,11 +69,11 @@ pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> i
         warn!("the list of events can't be read, and is begun anew", path = path.clone(), error = error.to_string());
         Vec::new()
     });
-    let has_crashed =
-        saved.iter().rfind(|event| event.kind == "restart").is_some_and(|last| !last.text.ends_with(STOPPED));
+    // A process that ends in order records its stop.
+    let has_crashed = saved.iter().rev().find_map(RestartEvent::parse) == Some(RestartEvent::Started);
     let (events, changes) = EventLog::new(saved);
     let after = if has_crashed { ", after a crash or a kill" } else { "" };
-    events.record("restart", format!("{name} started with build {} ({:.7}){after}", crate::VERSION, crate::COMMIT));
+    events.record(RESTART_KIND, format!("{name} started with build {} ({:.7}){after}", crate::VERSION, crate::COMMIT));
     let monitor = Monitor::new(events.clone(), retention(config.compaction.auto), rebuild_flags(config));
     let monitor = if config.member.fsync { monitor } else { monitor.without_fsync() };
     let mut file = EventsFile { path, events, syncs: config.member.fsync, is_failing: false };
@@ -52,7 +81,7 @@ pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> i
         let is_due =
             |file: &EventsFile| file.is_failing || select! { recv(changes) -> _ => true, recv(stop) -> _ => false };
         while is_due(&file) && stop.recv_timeout(file.save()) == Err(RecvTimeoutError::Timeout) {}
-        file.events.record("restart", format!("{name} {STOPPED}"));
+        file.events.record(RESTART_KIND, format!("{name} {STOPPED}"));
         file.save();
     };
     Ok((monitor, std::thread::Builder::new().name("events".into()).spawn(run)?))
@@ -139,8 +168,7 @@ async fn look_at(node: &Node, member: &Member) -> Option<ProbeResult> {
         StatusCode::OK => serde_json::from_slice(response.body()).ok()?,
         // A member of an older build answers every request so while it waits.
         StatusCode::SERVICE_UNAVAILABLE => {
-            let phase =
-                if response.body().starts_with(b"its data is corrupt") { Phase::Corrupt } else { Phase::NoData };
+            let phase = parse_older_build_phase(response.body());
             MemberState {
                 name: advice::label(member),
                 peer_urls: member.peer_urls.clone(),

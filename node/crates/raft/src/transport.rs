@@ -56,6 +56,28 @@ const GUESTS_MAX: usize = 16;
 /// etcd's error, which start scripts look for.
 const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
 
+/// A failure of a link, as far as its log line depends on the cause.
+#[derive(Clone, Copy)]
+enum LinkFailure<'a> {
+    /// The peer refused the handshake, because it belongs to another cluster.
+    ClusterMismatch {
+        message: &'a str,
+        detail: &'a str,
+    },
+    Other(&'a str),
+}
+
+impl<'a> LinkFailure<'a> {
+    /// Classifies the message of a refused handshake. [`RefusalReason::UnknownMember`] has other causes too, so only
+    /// the text identifies a cluster ID mismatch.
+    fn from_refusal(message: &'a str) -> Self {
+        match message.strip_prefix(CLUSTER_MISMATCH).and_then(|rest| rest.strip_prefix(": ")) {
+            Some(detail) => Self::ClusterMismatch { message, detail },
+            None => Self::Other(message),
+        }
+    }
+}
+
 /// The handler of peer frames and connection events.
 pub trait PeerHandler: Send + Sync {
     /// Handles a frame. May block while too many of this peer's frames are unprocessed.

@@ -20,8 +20,6 @@ use super::{Disk, Index, LogEntry, LogError, Metadata, Term};
 
 /// No frame of an entry is smaller.
 const ENTRY_BYTES_MIN: u64 = 16;
-const CORRUPT_RECORD: &str = "a record is corrupt";
-const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
 pub struct WalRemains {
     disk: Arc<dyn Disk>,
@@ -43,7 +41,19 @@ pub struct WalRemains {
 pub struct WalCorruption {
     pub file: String,
     pub offset: u64,
-    pub what: &'static str,
+    what: Cause,
+}
+
+/// Why a part of a segment can't be used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Cause {
+    /// The disk failed a read, which may succeed later.
+    ReadError,
+    CorruptRecord,
+    SyncedRecordsMissing,
+    PreviousSegmentMissing,
+    Empty,
+    Truncated,
 }
 
 /// Consecutive entries of one term in one segment.
@@ -88,7 +98,7 @@ impl WalRemains {
 
     /// Whether the disk has failed a read, which may succeed later.
     pub fn has_read_errors(&self) -> bool {
-        self.corruption.iter().any(|corruption| corruption.what == UNREADABLE)
+        self.corruption.iter().any(|corruption| corruption.what == Cause::ReadError)
     }
 
     /// The ranges of readable entries, in order. A gap lies between any two.
@@ -153,27 +163,23 @@ impl WalRemains {
         let is_current =
             Some(synced.metadata) == self.metadata && self.spans.iter().all(|span| span.term <= synced.term);
         let is_lost = is_current && (synced.segment.sequence, synced.end) > (last.sequence, end);
-        is_lost.then(|| WalCorruption {
-            file: last.to_string(),
-            offset: end,
-            what: "synced records after it are missing",
-        })
+        is_lost.then(|| WalCorruption { file: last.to_string(), offset: end, what: Cause::SyncedRecordsMissing })
     }
 
     /// Notes the entries and the corruption of the next segment. Returns the offset after its records.
     fn survey(&mut self, segment: usize) -> Result<u64, LogError> {
         let (name, (bytes, unreadable)) = (self.names[segment].clone(), self.load(segment)?);
         let corruption = |offset: u64, what| WalCorruption { file: name.to_string(), offset, what };
-        let mut first_corruption = unreadable.map(|offset| corruption(offset, UNREADABLE));
+        let mut first_corruption = unreadable.map(|offset| corruption(offset, Cause::ReadError));
         if segment > 0 && self.names[segment - 1].sequence.checked_add(1) != Some(name.sequence) {
-            first_corruption.get_or_insert(corruption(0, "the segment before it is missing"));
+            first_corruption.get_or_insert(corruption(0, Cause::PreviousSegmentMissing));
         }
         (self.reached, self.lost_end) = (self.reached.max(name.first_index - 1), None);
         let (mut frames, mut skipped_bytes) = (Frames::new(&bytes), 0);
         for finding in frames.by_ref() {
             match finding {
                 Finding::Skipped { offset, bytes, may_be_entry } => {
-                    let found = corruption(offset as u64, CORRUPT_RECORD);
+                    let found = corruption(offset as u64, Cause::CorruptRecord);
                     self.lost_end = self.lost_end.take().or(may_be_entry.then(|| found.clone()));
                     first_corruption.get_or_insert(found);
                     skipped_bytes += bytes as u64;
@@ -193,11 +199,11 @@ impl WalRemains {
         let end = frames.end() as u64;
         // Zeros follow the records of a segment until it is closed.
         if frames.end() == 0 {
-            self.lost_end = Some(first_corruption.get_or_insert(corruption(0, "the segment is empty")).clone());
+            self.lost_end = Some(first_corruption.get_or_insert(corruption(0, Cause::Empty)).clone());
         } else if frames.end() >= bytes.len() {
-            self.lost_end.get_or_insert(corruption(end, "the segment is cut short, or the next one is missing"));
+            self.lost_end.get_or_insert(corruption(end, Cause::Truncated));
         } else if unreadable.is_some_and(|offset| offset <= end) {
-            self.lost_end.get_or_insert(corruption(end, UNREADABLE));
+            self.lost_end.get_or_insert(corruption(end, Cause::ReadError));
         }
         self.corruption.extend(first_corruption);
         Ok(end)
@@ -241,13 +247,21 @@ impl WalRemains {
 impl WalCorruption {
     /// Whether the bytes of the lost records are still there.
     pub fn is_corrupt_record(&self) -> bool {
-        self.what == CORRUPT_RECORD
+        self.what == Cause::CorruptRecord
     }
 }
 
 impl fmt::Display for WalCorruption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "segment {} at offset {}: {}", self.file, self.offset, self.what)
+        let cause = match self.what {
+            Cause::ReadError => "the disk can't read it (Input/output error)",
+            Cause::CorruptRecord => "a record is corrupt",
+            Cause::SyncedRecordsMissing => "synced records after it are missing",
+            Cause::PreviousSegmentMissing => "the segment before it is missing",
+            Cause::Empty => "the segment is empty",
+            Cause::Truncated => "the segment is truncated, or the next one is missing",
+        };
+        write!(f, "segment {} at offset {}: {cause}", self.file, self.offset)
     }
 }
 

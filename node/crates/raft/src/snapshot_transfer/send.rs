@@ -2,9 +2,9 @@
 //! names. Each receiver has a transfer and a backoff of its own, so a slow standby delays no voter.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_base::clock::{Stopwatch, throttle};
@@ -17,7 +17,7 @@ use kuorum_store::storage::{Keyspace, Record, StorageError};
 use kuorum_wal::{SnapshotMark, Term};
 use parking_lot::Mutex;
 
-use super::payload::{self, SnapshotHeader};
+use super::payload::{self, SnapshotHeader, TransferRefusal};
 use crate::consensus::effects::SendSnapshot;
 use crate::consensus::event::RaftEvent;
 use crate::consensus::handle::SharedStatus;
@@ -97,7 +97,7 @@ impl SnapshotSender {
         let (export, mark) = match self.export() {
             Ok(found) => found,
             Err(error) => {
-                error!("the store can't be read for a snapshot", error = error);
+                error!("the store can't be read for a snapshot", error = error.to_string());
                 return Err(Duration::ZERO);
             }
         };
@@ -121,44 +121,43 @@ impl SnapshotSender {
                 Ok(())
             }
             Err(error) => {
-                let error = error.to_string();
-                let backoff = if error.contains(payload::NO_SPACE) { NO_SPACE_BACKOFF } else { FAILURE_BACKOFF };
                 warn!(
                     "failed to send database snapshot",
                     "remote-peer-id" = peer.as_str(),
                     "snapshot-index" = index,
-                    error = error
+                    error = error.to_string()
                 );
-                Err(backoff)
+                Err(error.backoff())
             }
         }
     }
 
     /// Exports the store, with its Raft snapshot metadata.
-    fn export(&self) -> Result<(StoreExport, SnapshotMark), String> {
-        let export = self.0.store.get().export().map_err(|error| error.to_string())?;
-        let record = export.sys_get(cluster::MEMBERS_KEY).map_err(|error| error.to_string())?.unwrap_or_default();
-        let members = Members::from_records(&record, None).map_err(|error| error.to_string())?;
+    fn export(&self) -> anyhow::Result<(StoreExport, SnapshotMark)> {
+        let export = self.0.store.get().export()?;
+        let record = export.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
+        let members = Members::from_records(&record, None)?;
         let mark = members.snapshot_mark(export.applied.index, export.applied.term);
         Ok((export, mark))
     }
 
     /// Sends a snapshot and waits for the acknowledgement. Returns the bytes sent.
-    fn stream(&self, to: MemberId, header: &SnapshotHeader, export: StoreExport) -> io::Result<u64> {
+    fn stream(&self, to: MemberId, header: &SnapshotHeader, export: StoreExport) -> Result<u64, SendError> {
         let mut connection = self.0.peers.open_transfer(to)?;
         let sent = pace::run(None, || self.send_store(&mut connection, to, header, export));
-        let bytes = sent.map_err(|error| refusal(&mut connection, &error).unwrap_or(error))?;
+        let bytes =
+            sent.map_err(|error| refusal(&mut connection, &error).map_or(SendError::Io(error), SendError::Refused))?;
         let (mut waited, timeout) =
             (Duration::ZERO, ACK_TIMEOUT_MIN + Duration::from_secs(bytes / ACK_BYTES_PER_SECOND));
         loop {
             match connection.receive(ACK_POLL_INTERVAL) {
                 Ok((FrameKind::Taken, _)) => return Ok(bytes),
-                Ok((_, text)) => return Err(io::Error::other(String::from_utf8_lossy(text).into_owned())),
+                Ok((_, text)) => return Err(SendError::Refused(TransferRefusal::decode(text))),
                 // A member that hangs and is removed must not keep its thread.
                 Err(error) if is_timeout(&error) && waited < timeout && self.0.peers.is_member(to) => {
                     waited += ACK_POLL_INTERVAL;
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(SendError::Io(error)),
             }
         }
     }
@@ -191,13 +190,45 @@ impl SnapshotSender {
     }
 }
 
+/// Why a snapshot did not arrive.
+enum SendError {
+    /// The connection or this member's store failed, or this member lost its leadership.
+    Io(io::Error),
+    Refused(TransferRefusal),
+}
+
+impl SendError {
+    /// Returns the pause before the next transfer to the same member.
+    fn backoff(&self) -> Duration {
+        match self {
+            Self::Refused(TransferRefusal::NoSpace(_)) => NO_SPACE_BACKOFF,
+            Self::Refused(TransferRefusal::Other(_)) | Self::Io(_) => FAILURE_BACKOFF,
+        }
+    }
+}
+
+impl From<io::Error> for SendError {
+    fn from(error: io::Error) -> Self {
+        Self::Io(error)
+    }
+}
+
+impl fmt::Display for SendError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Io(error) => error.fmt(f),
+            Self::Refused(TransferRefusal::NoSpace(message) | TransferRefusal::Other(message)) => f.write_str(message),
+        }
+    }
+}
+
 /// The reason that the other side gave before it closed the connection.
-fn refusal(connection: &mut TransferConnection, error: &io::Error) -> Option<io::Error> {
+fn refusal(connection: &mut TransferConnection, error: &io::Error) -> Option<TransferRefusal> {
     if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) {
         return None;
     }
     match connection.receive(ACK_POLL_INTERVAL) {
-        Ok((FrameKind::Refused, text)) => Some(io::Error::other(String::from_utf8_lossy(text).into_owned())),
+        Ok((FrameKind::Refused, text)) => Some(TransferRefusal::decode(text)),
         Ok(_) | Err(_) => None,
     }
 }

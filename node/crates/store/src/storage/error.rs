@@ -11,7 +11,24 @@ use super::CorruptValue;
 /// How often a read is tried before an I/O error counts as corruption. A disk has retried by itself before it reports
 /// one.
 const READ_ATTEMPTS_MAX: usize = 3;
-const UNREADABLE: &str = "the disk can't read it (Input/output error)";
+
+/// Why a part of a store's file can't be used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileFault {
+    /// The disk failed a read, which may succeed later.
+    ReadError,
+    /// The data is wrong or missing. The text describes it for the operator.
+    BadData(&'static str),
+}
+
+impl fmt::Display for FileFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ReadError => f.write_str("the disk can't read it (Input/output error)"),
+            Self::BadData(description) => f.write_str(description),
+        }
+    }
+}
 
 /// A failure of the store. It is fatal for a write. A read may be retried.
 #[derive(Debug)]
@@ -27,7 +44,7 @@ pub enum StorageError {
     /// The disk has too little free space for a flush, a compaction, a defragmentation or a checkpoint.
     NoSpace { needed_bytes: u64, free_bytes: u64 },
     /// A file of the store is corrupt.
-    CorruptFile { path: PathBuf, offset: u64, what: &'static str },
+    CorruptFile { path: PathBuf, offset: u64, what: FileFault },
     /// No value file in this directory has the value of a version.
     MissingValue { path: PathBuf, address: u64 },
     /// A value is corrupt, missing or unreadable, and no other member has given a good copy.
@@ -83,7 +100,7 @@ impl StorageError {
             Self::Open { source, .. } | Self::Engine { source, .. } => {
                 io_cause(source).is_some_and(files::is_unreadable)
             }
-            Self::CorruptFile { what, .. } => *what == UNREADABLE,
+            Self::CorruptFile { what, .. } => *what == FileFault::ReadError,
             _ => false,
         }
     }
@@ -151,9 +168,9 @@ pub(super) fn retry_read<T>(
             read => return read.map_err(io_error(path)),
         }
     }
-    Err(corrupt_file(path, offset, UNREADABLE))
+    Err(StorageError::CorruptFile { path: path.to_owned(), offset, what: FileFault::ReadError })
 }
 
 pub(super) fn corrupt_file(path: &Path, offset: u64, what: &'static str) -> StorageError {
-    StorageError::CorruptFile { path: path.to_owned(), offset, what }
+    StorageError::CorruptFile { path: path.to_owned(), offset, what: FileFault::BadData(what) }
 }

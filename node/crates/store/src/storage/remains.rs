@@ -17,19 +17,17 @@ use lsm_tree::merge::Merger;
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::table::TableRemains;
-use super::error::{StorageError, engine_error, io_error};
+use super::error::{FileFault, StorageError, engine_error, io_error};
 use super::table_contents::{self, ListedTable};
 use super::trees::{KEYSPACE_DIRS, KEYSPACES_DIR, TABLES_DIR};
 use super::{Keyspace, Record, corruption, journal};
-
-const UNREADABLE: &str = "the disk can't read it (Input/output error)";
 
 /// A part of a store's files that can't be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FileCorruption {
     pub path: PathBuf,
     pub offset: u64,
-    pub what: &'static str,
+    pub what: FileFault,
     /// The readable record keys before and after it in its table.
     pub(crate) after: Option<Bytes>,
     pub(crate) before: Option<Bytes>,
@@ -51,13 +49,13 @@ pub(crate) struct TreeRemains {
 pub(crate) type Ranking = fn(&Record) -> Option<u64>;
 
 impl FileCorruption {
-    fn new(path: &Path, offset: u64, what: &'static str) -> Self {
+    fn new(path: &Path, offset: u64, what: FileFault) -> Self {
         Self { path: path.to_owned(), offset, what, after: None, before: None }
     }
 
     /// Whether the disk has failed a read, which may succeed later.
     pub fn is_read_error(&self) -> bool {
-        self.what == UNREADABLE
+        self.what == FileFault::ReadError
     }
 }
 
@@ -99,7 +97,7 @@ fn with_journal(store: &Path, mut trees: [TreeRemains; 3]) -> Result<[TreeRemain
     let corruption = match read {
         Err(StorageError::CorruptFile { path, offset, what }) => Some(FileCorruption::new(&path, offset, what)),
         Err(StorageError::Io { path, source }) if files::is_unreadable(&source) => {
-            Some(FileCorruption::new(&path, 0, UNREADABLE))
+            Some(FileCorruption::new(&path, 0, FileFault::ReadError))
         }
         Err(StorageError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
         read => read.map(|()| None)?,
@@ -134,7 +132,7 @@ impl TreeRemains {
         let mut read = |path: PathBuf| match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) if files::is_unreadable(&error) => {
-                self.corruption.push(FileCorruption::new(&path, 0, UNREADABLE));
+                self.corruption.push(FileCorruption::new(&path, 0, FileFault::ReadError));
                 Ok(Vec::new())
             }
             read => read.map_err(io_error(&path)),
@@ -151,7 +149,7 @@ impl TreeRemains {
     }
 
     fn with_all_tables(mut self, dir: &Path, ranking: Option<Ranking>) -> Result<Self, StorageError> {
-        self.corruption.push(FileCorruption::new(dir, 0, "the list of its tables is lost"));
+        self.corruption.push(FileCorruption::new(dir, 0, FileFault::BadData("the list of its tables is lost")));
         let (mut ranked, mut rank) = (Vec::new(), 0);
         for id in numbered_files(&dir.join(TABLES_DIR), "")? {
             let table =

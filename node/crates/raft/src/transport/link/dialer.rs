@@ -14,11 +14,11 @@ use kuorum_base::warn;
 
 use super::writer::{LinkWriter, WriteEnd};
 use super::{BACKOFF_MIN, CLAIMED_FOR, REDIAL_MAX, REDIAL_NOT_LISTENING_MAX, now};
-use crate::transport::CLUSTER_MISMATCH;
 use crate::transport::dial::{DialError, Dialed, OfferTarget, ResolvedPeer};
 use crate::transport::handshake::PeerStream;
 use crate::transport::inbound::InboundConnections;
 use crate::transport::route::{DialBack, Route};
+use crate::transport::{CLUSTER_MISMATCH, LinkFailure};
 
 /// How often a connected link looks whether the peer has dialled back. It limits the rate of offers.
 const DIAL_BACK_CHECK: Duration = Duration::from_millis(250);
@@ -102,7 +102,10 @@ impl Dialer {
 
     fn dial_failed(&mut self, error: &DialError, last_peer: Option<&ResolvedPeer>) {
         let (DialError::Io(text) | DialError::NotListening(text) | DialError::Refused(_, text)) = error;
-        self.warn_once(text);
+        self.warn_once(match error {
+            DialError::Refused(..) => LinkFailure::from_refusal(text),
+            DialError::Io(_) | DialError::NotListening(_) => LinkFailure::Other(text),
+        });
         let LinkWriter { shared, params, handler } = &self.writer;
         if !self.is_claimed {
             shared.queue.lock().dial_error = Some(text.clone());
@@ -155,18 +158,20 @@ impl Dialer {
         });
         self.writer.shared.queue.lock().offer_target = None;
         let WriteEnd::Failed(error) = end else { return None };
-        self.warn_once(&format!("lost the connection to the member: {error}"));
+        self.warn_once(LinkFailure::Other(&format!("lost the connection to the member: {error}")));
         self.last_peer = (begun.elapsed() >= BACKOFF_MIN && !self.is_claimed).then_some(peer);
         Some(())
     }
 
-    fn warn_once(&mut self, what: &str) {
+    fn warn_once(&mut self, failure: LinkFailure<'_>) {
         let hello = &self.writer.params.hello;
         // Start scripts empty a member whose log has exactly this error. One that other members call is not the stale
         // one.
         let is_stale = || self.started.elapsed() >= CALLED_WITHIN && self.inbound.is_empty();
-        let detail =
-            what.strip_prefix(CLUSTER_MISMATCH).and_then(|rest| rest.strip_prefix(": ")).filter(|_| is_stale());
+        let (what, detail) = match failure {
+            LinkFailure::ClusterMismatch { message, detail } if is_stale() => (message, Some(detail)),
+            LinkFailure::ClusterMismatch { message, .. } | LinkFailure::Other(message) => (message, None),
+        };
         let last_warning = &mut self.last_warnings[usize::from(self.is_claimed)];
         if last_warning == detail.unwrap_or(what) {
             return;

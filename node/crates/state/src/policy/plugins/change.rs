@@ -479,10 +479,25 @@ pub(super) fn displace(plugin: &mut Plugin) {
         plugin.candidate.take().map(|candidate| PluginRevision { mode: PluginMode::Off.into(), ..candidate });
 }
 
+/// The kind of an entry in a plugin's history. The stored entry has only a text.
+#[derive(PartialEq, Eq)]
+enum RecordedChange {
+    /// A load, whether it was accepted or refused. The stored texts are `load` and `refused load`.
+    Load,
+    Other,
+}
+
+impl RecordedChange {
+    fn parse(text: &str) -> Self {
+        if text.ends_with("load") { Self::Load } else { Self::Other }
+    }
+}
+
 /// The revision that `shadow` means if none is named. `None` if that would end an enforcement after a load, which made
 /// no candidate since it changed nothing or was refused. Below the feature level, the history does not show such loads.
 pub fn revision_to_shadow(plugin: &Plugin, level: Level) -> Option<u64> {
-    let follows_load = plugin.changes.last().is_some_and(|last| last.change.ends_with("load"));
+    let follows_load =
+        plugin.changes.last().is_some_and(|last| RecordedChange::parse(&last.change) == RecordedChange::Load);
     let may_follow_load = follows_load || level.require(Feature::WithdrawnLoads).is_err();
     let revision = plugin.candidate.as_ref().or(plugin.current.as_ref())?;
     (revision.mode() != PluginMode::Enforce || !may_follow_load).then_some(revision.number)

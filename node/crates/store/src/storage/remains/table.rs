@@ -17,8 +17,8 @@ use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, DataBlock};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{FileCorruption, UNREADABLE};
-use crate::storage::error::{StorageError, io_error};
+use super::FileCorruption;
+use crate::storage::error::{FileFault, StorageError, io_error};
 use crate::storage::table_contents::{self, ListedTable};
 use crate::storage::trees::TABLES_DIR;
 
@@ -56,14 +56,17 @@ impl TableRemains {
             Ok((bytes, None)) => corruption.extend(table.find_blocks(&bytes)),
             Ok((bytes, Some(_))) => {
                 corruption.extend(
-                    table.find_blocks(&bytes).into_iter().map(|gap| FileCorruption { what: UNREADABLE, ..gap }),
+                    table
+                        .find_blocks(&bytes)
+                        .into_iter()
+                        .map(|gap| FileCorruption { what: FileFault::ReadError, ..gap }),
                 );
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                corruption.push(FileCorruption::new(&table.path, 0, "the file is missing"));
+                corruption.push(FileCorruption::new(&table.path, 0, FileFault::BadData("the file is missing")));
             }
             Err(error) if files::is_unreadable(&error) => {
-                corruption.push(FileCorruption::new(&table.path, 0, UNREADABLE))
+                corruption.push(FileCorruption::new(&table.path, 0, FileFault::ReadError))
             }
             Err(error) => return Err(io_error(&table.path)(error)),
         }
@@ -121,7 +124,7 @@ impl TableRemains {
                 let what = if length > rest.len() { "the file is cut short" } else { "checksum mismatch" };
                 gaps.push(FileCorruption {
                     after: last_key.clone(),
-                    ..FileCorruption::new(&self.path, offset as u64, what)
+                    ..FileCorruption::new(&self.path, offset as u64, FileFault::BadData(what))
                 });
             }
             if length > rest.len() {

@@ -107,7 +107,10 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let policies = match initial_policies::read(config, &plugins) {
         // A member that joins needs no such file. A founder reads it again.
         Err(error) if options.auto_join => {
-            warn!("a new cluster would not serve with these policies", error = format!("{error:#}"));
+            warn!(
+                "--initial-policies is not valid; this member can join a cluster, but can't bootstrap a new one",
+                error = format!("{error:#}")
+            );
             None
         }
         read => read?,

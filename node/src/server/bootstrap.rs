@@ -32,7 +32,7 @@ pub(super) fn raise_level(node: &Arc<Node>) {
     if is_settled() {
         return;
     }
-    info!("the new cluster stays at feature level 0 until all its founders have started");
+    info!("the new cluster stays at feature level 0 until all its initial members have started");
     let retry = move || {
         while !is_settled() {
             std::thread::sleep(RETRY_DELAY);

@@ -194,7 +194,7 @@ impl EtcdMirror<'_> {
             };
             delay = if self.status.hashes() == Hashes::Agree { Duration::ZERO } else { 2 * delay };
             delay = delay.clamp(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
-            warn!("following begins again", reason = reason.clone(), after = delay);
+            warn!("following etcd restarts with a new copy of its data", reason = reason.clone(), after = delay);
             self.status.begin_again(reason);
         }
     }
@@ -368,7 +368,8 @@ impl EtcdMirror<'_> {
             let (free_mib, needed_mib) = (disk_reserve::free_bytes(dir) >> 20, (needed_bytes + FREE_BYTES_MIN) >> 20);
             if free_mib < needed_mib {
                 bail!(
-                    "{}: following etcd needs {needed_mib} MiB, and {free_mib} are free: enlarge the disk",
+                    "{}: following etcd needs {needed_mib} MiB of disk space, and {free_mib} are free: enlarge the \
+                     disk",
                     dir.display()
                 );
             }

@@ -143,7 +143,7 @@ impl PendingPolicies {
         }
         let before_step = |step: &str| {
             if !matches!(progress(node), Progress::Due) {
-                bail!("the leader has changed, or a founder is unreachable");
+                bail!("the leader changed, or an initial member is unreachable");
             }
             info!("applying the initial policies", step = step);
             Ok(())
@@ -155,7 +155,7 @@ impl PendingPolicies {
     /// Logs whether another member has founded the cluster with the policies of this member's file.
     fn compare(&self, node: &Node) {
         let Some(policies) = &self.policies else {
-            return info!("the cluster is founded already; --initial-policies is ignored");
+            return info!("the cluster is bootstrapped already; --initial-policies is ignored");
         };
         let differences = policies.differences(node.plugins.list(), node.plugins.quota().size_bytes());
         let path = self.path.display().to_string();
@@ -163,8 +163,8 @@ impl PendingPolicies {
             return info!("the initial policies are in force", path = path);
         }
         warn!(
-            "the cluster differs from --initial-policies: a founder had another file or none, or the policies were \
-             changed since; `kuorum plugin apply --dry-run` shows the diff",
+            "the cluster differs from --initial-policies: an initial member had another file or none, or the policies \
+             were changed since; `kuorum plugin apply --dry-run` shows the diff",
             path = path,
             differences = differences.join(", ")
         );
@@ -195,7 +195,7 @@ fn progress(node: &Node) -> Progress {
     };
     let missing: Vec<String> = members.iter().filter(is_missing).map(|member| member.peer_urls.join(",")).collect();
     match (missing.is_empty(), node.consensus.status().is_leader) {
-        (false, _) => Progress::Waiting(format!("the founders at {}", missing.join(" and "))),
+        (false, _) => Progress::Waiting(format!("the initial members at {}", missing.join(" and "))),
         (true, false) => Progress::Waiting("the leader to apply them".to_owned()),
         (true, true) => Progress::Due,
     }

@@ -66,7 +66,11 @@ pub(super) fn start(config: &Config, member_dir: &Path, stop: Receiver<()>) -> i
     let path = member_dir.join(kuorum_lifecycle::dir::EVENTS);
     let name = config.member.name.clone();
     let saved = load(&path).unwrap_or_else(|error| {
-        warn!("the list of events can't be read, and is begun anew", path = path.clone(), error = error.to_string());
+        warn!(
+            "the events file can't be read; a new list of events is started",
+            path = path.clone(),
+            error = error.to_string()
+        );
         Vec::new()
     });
     // A process that ends in order records its stop.

@@ -239,5 +239,5 @@ pub(super) fn wait_until_not_leader(node: &Node, timeout: Duration) {
         }
         std::thread::sleep(LEAVE_POLL);
     }
-    warn!("no other member leads yet; this one stops all the same, since it was removed");
+    warn!("no other member is the leader yet; this member stops anyway, because it was removed");
 }

@@ -47,8 +47,8 @@ impl<'a> RestoreTarget<'a> {
             );
         }
         let file = self.file.context(
-            "a plugin needs its configuration and grants: name a policy file that has them, by --restore-settings or \
-             --initial-policies",
+            "a plugin needs its configuration and grants: name a policy file that has them, by --restore-settings \
+             or --initial-policies",
         )?;
         let wanted = block_on(WantedPlugin::of_component(file, &from.file))?;
         wanted.check_signature(&self.plugins.trusted_keys)?;

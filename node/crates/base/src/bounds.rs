@@ -16,10 +16,12 @@ pub(crate) const PREFIX_BYTES_MAX: usize = 1_024;
 /// Checks the number and the length of the prefixes that have limits. The error is a message for the operator.
 pub fn check_prefix_limits<'a>(prefixes: impl ExactSizeIterator<Item = &'a [u8]>) -> Result<(), String> {
     if prefixes.len() > PREFIX_LIMITS_MAX {
-        return Err(format!("{} prefixes have limits, and {PREFIX_LIMITS_MAX} may", prefixes.len()));
+        return Err(format!("{} prefixes have limits, but at most {PREFIX_LIMITS_MAX} are allowed", prefixes.len()));
     }
     match prefixes.map(<[u8]>::len).find(|bytes| *bytes > PREFIX_BYTES_MAX) {
-        Some(bytes) => Err(format!("a prefix with a limit has {bytes} bytes, and may have {PREFIX_BYTES_MAX}")),
+        Some(bytes) => {
+            Err(format!("a prefix with a limit has {bytes} bytes, but at most {PREFIX_BYTES_MAX} are allowed"))
+        }
         None => Ok(()),
     }
 }

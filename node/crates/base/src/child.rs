@@ -87,7 +87,7 @@ pub fn attach() -> io::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // The signal does not come if the member is dead already.
     if std::env::var(MEMBER_PID).is_ok_and(|pid| pid != parent_id().to_string()) {
-        return Err(io::Error::other("the member has ended"));
+        return Err(io::Error::other("the member that started this process has exited"));
     }
     machine::prefer_oom_kill();
     Ok(())

@@ -86,7 +86,10 @@ pub enum Resolution {
 
 /// Says why an entry waits, given the error of [`CorruptionHandler::resolve`].
 pub fn cause_of(error: Option<&StorageError>) -> String {
-    error.map_or_else(|| "this member gave it up before a restart".to_owned(), StorageError::to_string)
+    error.map_or_else(
+        || "this member failed to apply the entry before its last restart".to_owned(),
+        StorageError::to_string,
+    )
 }
 
 /// Everything the apply thread works with.

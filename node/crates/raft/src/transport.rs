@@ -307,8 +307,8 @@ impl Peers {
         }
         let guests = links.values().filter(|links| links.is_guest).count();
         let reason = match guests {
-            _ if hello.peer_urls.is_empty() => "it does not say where it can be answered",
-            GUESTS_MAX.. => "too many others that are not known either are connected",
+            _ if hello.peer_urls.is_empty() => "it advertises no peer URL",
+            GUESTS_MAX.. => "too many unknown members are connected already",
             _ => return Ok(()),
         };
         Err((RefusalReason::UnknownMember, format!("member {} is not known here, and {reason}", hello.from)))
@@ -326,7 +326,8 @@ impl Peers {
 
     /// Handles a [`FrameKind::Level`].
     fn raise_fence(&self, payload: &[u8]) -> Result<(), String> {
-        let level: Level = handshake::decode_level(payload).ok_or("a feature level cut short")?;
+        let level: Level =
+            handshake::decode_level(payload).ok_or("invalid peer frame: the feature level is truncated")?;
         let raised = self.0.local.fence.raise(level);
         raised.map_err(|error| format!("the data directory can't be marked for feature level {level}: {error}"))
     }
@@ -515,20 +516,25 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
         return Err((RefusalReason::UnknownMember, detail));
     }
     if hello.to != member_id {
-        let detail =
-            format!("member {from} asks for member {}, but here is member {member_id}; correct its peer URL", hello.to);
+        let detail = format!(
+            "member {from} dialled member {}, but reached member {member_id}; correct the peer URL of the dialled \
+                 member",
+            hello.to
+        );
         return Err((RefusalReason::UnknownMember, detail));
     }
     if from == member_id || from.0 == 0 {
-        let detail =
-            format!("here is member {member_id} itself; correct the peer URL at which member {from} looks for another");
+        let detail = format!(
+            "member {from} dialled another member, but reached member {member_id} itself; correct the other \
+                 member's peer URL"
+        );
         return Err((RefusalReason::UnknownMember, detail));
     }
     if members.was_removed(from) {
         let detail = format!(
             "member {from} has been permanently removed from cluster {cluster_id}: to run it again, add it anew \
-             (member add), and run `kuorum member rebuild` there, which sets its data aside. If a rebuild was cut \
-             short there, only run that again"
+             (member add), and run `kuorum member rebuild` there, which sets its data aside. If a rebuild was \
+             interrupted there, only run the rebuild again"
         );
         return Err((RefusalReason::Removed, detail));
     }
@@ -538,9 +544,10 @@ fn check(identity: MemberIdentity, members: &Members, hello: &Handshake) -> Resu
     let Some(known) = members.get(from) else { return Ok(()) };
     if known.data_dir != 0 && hello.data_dir != 0 && known.data_dir != hello.data_dir {
         let detail = format!(
-            "member {from} has another data directory than the one it joined with. If that is lost, so is what it \
-             acknowledged: remove the member from the cluster and add it anew, with `kuorum member rebuild`, which \
-             sets its data aside. If it has older data, this cluster was founded beside it: see `kuorum status`"
+            "member {from} has another data directory than the one it joined with. If the old directory is lost, the \
+             writes that it acknowledged are lost there too: remove the member from the cluster and add it anew, with \
+             `kuorum member rebuild`, which sets its data aside. If the member has older data, this cluster was \
+             bootstrapped as a second cluster: see `kuorum status`"
         );
         return Err((RefusalReason::Wiped, detail));
     }

@@ -243,7 +243,7 @@ impl Command {
         }
         let mut request = InternalRaftRequest::decode(payload)?;
         let mut header = request.header.take().unwrap_or_default();
-        let no_version = |_| DecodeError::Malformed("a version that is no version".to_owned());
+        let no_version = |_| DecodeError::Malformed("the cluster version is not a valid version".to_owned());
         let command = if let Some(put) = request.put {
             Self::Put(put)
         } else if let Some(txn) = request.txn {
@@ -439,7 +439,7 @@ fn take_delimited(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
     let length = decode_varint(bytes)?;
     match usize::try_from(length) {
         Ok(length) if length <= bytes.len() => Ok(bytes.split_to(length)),
-        _ => Err(DecodeError::Malformed(format!("a field of {length} bytes in the {} that are left", bytes.len()))),
+        _ => Err(DecodeError::Malformed(format!("a field declares {length} bytes, but only {} are left", bytes.len()))),
     }
 }
 

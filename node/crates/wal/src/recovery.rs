@@ -184,7 +184,7 @@ impl ReadSegment {
         LogError::Corrupt {
             file: self.name.to_string(),
             offset: self.end,
-            corruption: "it ends early, as after a cut or after an archive was unpacked over a used directory",
+            corruption: "it ends early, as after a truncation or after an archive was unpacked over a used directory",
             evidence: format!("segment {next} does not continue it"),
         }
     }

@@ -132,7 +132,7 @@ impl WalRemains {
                 }
             }
             if let Some(index) = wanted.next() {
-                let reason = format!("entry {index} was readable a moment ago; try again");
+                let reason = format!("entry {index} was readable earlier, but can't be read now; try again");
                 return Err(LogError::Inconsistent { file: self.names[segment].to_string(), offset: 0, reason }.into());
             }
         }

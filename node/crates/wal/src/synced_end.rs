@@ -93,7 +93,7 @@ pub(super) fn judge(synced: Option<&SyncedEnd>, found: &FoundEnd) -> Result<Opti
     };
     if found.file_bytes < synced.end {
         let is_torn = found.end >= synced.last_write && found.torn_end.is_some();
-        return if is_torn { Ok(Some(Doubt::TornAfterSync)) } else { lost("the file is cut short") };
+        return if is_torn { Ok(Some(Doubt::TornAfterSync)) } else { lost("the file is truncated") };
     }
     let torn_from = synced.last_write.min(synced.end.saturating_sub(SECTOR_BYTES));
     if found.end >= torn_from || found.torn_end.is_some_and(|torn_end| torn_end > torn_from) {
@@ -112,7 +112,7 @@ impl Doubt {
                 "this copy of the WAL lacks the last acknowledged writes, as a copy of a running member does"
             }
             Self::Closed => {
-                "the last WAL segment is closed or cut; if anything followed it, acknowledged writes are missing"
+                "the last WAL segment is closed or truncated; if anything followed it, acknowledged writes are missing"
             }
         }
     }

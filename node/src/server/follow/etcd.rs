@@ -41,7 +41,7 @@ impl EtcdFiles {
             Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => bail!(
-                "{}: the file system can't tell whether etcd runs ({error}): stop etcd, and start without \
+                "{}: the file locks do not show whether etcd runs ({error}): stop etcd, and start without \
                  --follow-etcd",
                 path.display()
             ),

@@ -135,7 +135,7 @@ impl Replica {
         if has_read || !is_behind {
             self.progressed = Stopwatch::start();
         } else if self.progressed.elapsed() > STALL_TIMEOUT {
-            return begin_again(format!("etcd's database has entry {index}, and its WAL does not lead there"));
+            return begin_again(format!("etcd's database has entry {index}, but its WAL does not reach that entry"));
         }
         if let Some(state) = state {
             match self.compare(&state)? {
@@ -310,7 +310,7 @@ impl Tail {
                 self.entries.push_back(entry.clone());
             }
             WalItem::State(state) if state.commit > self.last() || state.term < self.hard_state.term => {
-                return Err(BeginAgain(format!("etcd's WAL does not lead to its commit index {}", state.commit)));
+                return Err(BeginAgain(format!("etcd's WAL does not reach its commit index {}", state.commit)));
             }
             WalItem::State(state) => {
                 self.hard_state = HardState { commit: state.commit.max(self.hard_state.commit), ..*state };

@@ -61,7 +61,7 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
 
 // Refusals that etcd has no text for.
 const WRITE_RESPONSE_TOO_LARGE: &str =
-    "kuorum: the request is done, but what it asks to read is too large for one answer; read it in parts";
+    "kuorum: the request was applied, but the data that it reads is too large for one answer; read it in parts";
 const RESPONSE_TOO_LARGE: &str =
     "kuorum: the answer is larger than --max-client-buffer-bytes allows; ask for less at a time";
 const NO_REVISIONS: &str =
@@ -69,7 +69,7 @@ const NO_REVISIONS: &str =
 const NO_SLOT: &str = "kuorum: too many snapshots or uploads are under way; try again later, or ask another member";
 const SLOT_LOST: &str = "kuorum: the client was too slow, and others waited for its slot; try again later";
 const LEARNER_NOT_PREPARED: &str =
-    "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` tells why";
+    "kuorum: the learner has not prepared every enforced plugin; `kuorum plugin inspect` shows why";
 const MEMBER_IS_STANDBY: &str = "kuorum: the member is a standby; to make it a voter, restart it without --standby";
 const LEARNER_NOT_READY: &str = "etcdserver: can only promote a learner member which is in sync with leader";
 const STALE_POLICY: &str = "kuorum: the policies changed during the admission check; send the request again";

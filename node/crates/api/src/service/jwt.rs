@@ -185,7 +185,9 @@ fn keys_of(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Resul
                 "PS256" => rsa_pss::<Sha256>(private, public),
                 "PS384" => rsa_pss::<Sha384>(private, public),
                 "PS512" => rsa_pss::<Sha512>(private, public),
-                _ => bail!("{method:?} is no sign-method; there are HS, RS, PS and ES256, 384, 512, and EdDSA"),
+                _ => bail!(
+                    "{method:?} is not a valid sign-method; use EdDSA, or HS, RS, PS or ES followed by 256, 384 or 512"
+                ),
             }
         }
     }

@@ -167,7 +167,7 @@ impl UnsentRange {
                 self.length = KvsLength { keys, bytes };
                 Ok(Some(chunks))
             }
-            _ => Err(Refusal::Internal("a revision was read twice and was not the same".to_owned())),
+            _ => Err(Refusal::Internal("two reads of the same revision returned different results".to_owned())),
         }
     }
 }

@@ -281,7 +281,7 @@ fn describe_change(change: &Change) -> (&'static str, String, u64) {
         Change::Remove(remove) => ("remove", remove.name.clone(), 0),
         Change::ReleaseHistory(release) => ("accepted loss", release.name.clone(), 0),
         Change::SetState(set) => ("state", set.name.clone(), 0),
-        Change::Chunk(_) => ("a piece of a component", String::new(), 0),
+        Change::Chunk(_) => ("a chunk of a component", String::new(), 0),
         Change::Acknowledge(acknowledge) => ("acknowledgement", acknowledge.name.clone(), acknowledge.revision),
     }
 }

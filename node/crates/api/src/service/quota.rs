@@ -38,7 +38,7 @@ pub(crate) async fn set(node: Arc<Node>, caller: Arc<Caller>, request: QuotaSetR
 
 pub(crate) async fn show(node: Arc<Node>, caller: Arc<Caller>, request: QuotaShowRequest) -> Result<QuotaShowResponse> {
     if request.prefixes.len() > PREFIXES_MAX {
-        return Err(Refusal::Invalid(format!("a request asks about {PREFIXES_MAX} prefixes at most")));
+        return Err(Refusal::Invalid(format!("a request may ask about {PREFIXES_MAX} prefixes at most")));
     }
     if !request.serializable {
         authorization::confirm_root(&node, &caller).await?;

@@ -128,7 +128,7 @@ fn send(
         if slot.is_evicted() {
             Refusal::StreamSlotLost
         } else {
-            Refusal::Internal(format!("the snapshot broke off: {error}"))
+            Refusal::Internal(format!("the snapshot was interrupted: {error}"))
         }
     })
 }

@@ -97,7 +97,7 @@ pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
 /// Raises the level of a new cluster before a standby joins it. The level needs every member, and a standby that became
 /// unreachable would keep it at 0.
 pub(crate) async fn finish_bootstrap(node: &Node) -> Result<()> {
-    let waits = |_| Refusal::Invalid("a standby joins a new cluster only once all its founders run".to_owned());
+    let waits = |_| Refusal::Invalid("a standby joins a new cluster only once all its initial members run".to_owned());
     if let Some(command) = prepare_bootstrap(node).await.map_err(waits)? {
         node.consensus.propose(command).await?;
     }

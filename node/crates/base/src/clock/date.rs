@@ -63,9 +63,9 @@ pub enum DateError {
 impl fmt::Display for DateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoTime => write!(f, "is no time: write 2026-12-19T18:20:00Z, or 10m ago"),
+            Self::NoTime => write!(f, "is not a valid time: write 2026-12-19T18:20:00Z, or 10m ago"),
             Self::NoZone { example } => {
-                write!(f, "lacks a time zone: add an offset such as +01:00, or Z for UTC, as in {example}")
+                write!(f, "has no time zone: add an offset such as +01:00, or Z for UTC, as in {example}")
             }
         }
     }
@@ -319,13 +319,13 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(parse("2026-12-19", AT_MS).unwrap_err().to_string().starts_with("lacks a time zone"));
+        assert!(parse("2026-12-19", AT_MS).unwrap_err().to_string().starts_with("has no time zone"));
         let wrong = "|4711|10 ago|-1h ago|1M ago|9999w ago|18:20Z|01/02/2026 \
                      18:20Z|2026-02-30T18:20:00Z|ü026-12-19T18:20:00Z|\
                      2026-12-19 18:20 UTC+1|2026-12-19 18:20 UTC +01:00|2026-12-19 18:20 PM Z|2026-12-19 18:20 \
                      19:20Z|yesterday at noon";
         for text in wrong.split('|') {
-            assert!(parse(text, AT_MS).unwrap_err().to_string().starts_with("is no time"), "{text}");
+            assert!(parse(text, AT_MS).unwrap_err().to_string().starts_with("is not a valid time"), "{text}");
         }
     }
 }

@@ -21,7 +21,7 @@ fn likely_mistake(text: &str, error: &serde_json::Error) -> Option<&'static str>
         }
         '/' | '#' => Some("JSON has no comments: remove it"),
         '\'' | '\u{2018}' | '\u{2019}' | '\u{201c}' | '\u{201d}' => Some("JSON takes straight double quotes (\") only"),
-        '\u{a0}' | '\u{200b}' | '\u{feff}' => Some("an invisible character stands here: remove it"),
+        '\u{a0}' | '\u{200b}' | '\u{feff}' => Some("there is an invisible character here: remove it"),
         _ => None,
     }
 }

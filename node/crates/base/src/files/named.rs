@@ -17,7 +17,10 @@ pub fn open(path: &Path) -> io::Result<File> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).expect("open flags fit an int");
     let file = File::options().read(true).custom_flags(flags).open(path)?;
     if !file.metadata()?.is_file() {
-        return Err(io::Error::new(ErrorKind::InvalidInput, "it is a directory, a pipe or a device, and no file"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            "it is a directory, a pipe or a device, not a regular file",
+        ));
     }
     // The lock keeps `removal` from truncating the file. Not every file system supports it.
     file.try_lock_shared().ok();

@@ -57,11 +57,10 @@ impl BackupMetrics {
                 .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
             target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
             held: r.gauge("kuorum_backup_held", "Backups that stay only because an earlier schedule has kept them."),
-            tail_segments: r
-                .counter("kuorum_backup_tail_pieces_total", "Pieces of the tail that this member uploaded."),
+            tail_segments: r.counter("kuorum_backup_tail_pieces_total", "Tail segments that this member uploaded."),
             tail_failures: r.counter(
                 "kuorum_backup_tail_failures_total",
-                "Failed attempts to upload a piece of the backup tail, plus the times that the target lost a piece. \
+                "Failed attempts to upload a tail segment of the backups, plus the times that the target lost one. \
                  See --backup-tail-interval.",
             ),
             unsaved_age_seconds: r.gauge(

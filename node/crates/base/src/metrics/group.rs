@@ -122,7 +122,7 @@ groups! {
         corrupt_values: Gauge = gauge("kuorum_disk_damaged_values",
             "Values in value files that this member can't read, and has not repaired yet."),
         repaired_values: Counter = counter("kuorum_disk_repaired_values_total",
-            "Damaged values that were replaced with a peer's copy."),
+            "Corrupt values that were replaced with a peer's copy."),
     }
 
     ClientMetrics {

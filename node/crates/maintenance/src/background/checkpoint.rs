@@ -159,7 +159,10 @@ fn persist_store(parts: &CheckpointParts) -> Option<Index> {
     match parts.store.get().persist() {
         Ok(()) => Some(applied),
         Err(error @ StorageError::NoSpace { .. }) => {
-            warn!("the store is made durable when there is free disk space", error = error.to_string());
+            warn!(
+                "the store can't be flushed until there is free disk space; free some disk space",
+                error = error.to_string()
+            );
             None
         }
         // The engine accepts no more writes after this. Acknowledged writes are in the WAL, and a restart replays them.

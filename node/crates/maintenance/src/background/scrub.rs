@@ -184,7 +184,10 @@ impl Scrubber {
         fault.polls = fault.polls.saturating_add(1);
         match fault.is_check_due().then(|| self.store.scrub_again(&fault.error, &mut pause)) {
             Some(Ok(())) => {
-                info!("a table that has failed is intact now, or no longer in use", error = fault.error.to_string());
+                info!(
+                    "a store table that failed a check is intact now, or no longer in use",
+                    error = fault.error.to_string()
+                );
                 self.is_scrub_due = true;
                 return;
             }
@@ -197,7 +200,10 @@ impl Scrubber {
     fn check_wal(&mut self) {
         let fault = self.wal.rescue_deleted_segments().err();
         if let Some(error) = fault.as_ref().filter(|_| self.wal_fault.is_none()) {
-            error!("the WAL is damaged, and a start would refuse it; save a snapshot now", error = error.to_string());
+            error!(
+                "the WAL is corrupt, so this member could not restart; save a snapshot now",
+                error = error.to_string()
+            );
         }
         self.wal_fault = fault;
     }
@@ -217,7 +223,7 @@ impl Scrubber {
         let values = self.store.corrupt_values();
         let version = |value: &CorruptValue| (value.revision, value.sub);
         for value in values.iter().filter(|value| !self.logged.contains(&version(value))) {
-            error!("a value is damaged", key = key_text(value), revision = value.revision, error = value.cause);
+            error!("a value is corrupt", key = key_text(value), revision = value.revision, error = value.cause);
             self.polls_until_repair = 0;
         }
         self.logged = values.iter().map(version).collect();
@@ -241,7 +247,7 @@ impl Scrubber {
         for value in repaired.iter().flatten() {
             metrics::get().repairs().repaired_values.increment(1);
             metrics::get().recent.repaired_values.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            warn!("repaired a damaged value", key = key_text(value), revision = value.revision, error = value.cause);
+            warn!("repaired a corrupt value", key = key_text(value), revision = value.revision, error = value.cause);
         }
         let asked = self.logged.clone();
         self.polls_until_repair = REPAIR_POLLS;
@@ -250,7 +256,7 @@ impl Scrubber {
         let is_left = self.findings.values.iter().any(|value| asked.contains(&(value.revision, value.sub)));
         self.findings.repair_failure = is_left.then_some(RepairFailure::NoCopy);
         if let Err(error) = repaired {
-            warn!("damaged values can't be repaired now", error = error.to_string());
+            warn!("corrupt values can't be repaired now", error = error.to_string());
             self.findings.repair_failure = is_left.then_some(RepairFailure::Storage);
         }
     }

@@ -256,8 +256,8 @@ impl RaftDriver {
     pub fn new(tail: MemoryLog, options: DriverOptions) -> anyhow::Result<Self> {
         if options.applied > tail.last() || options.applied.next() < tail.first() {
             bail!(
-                "the store has applied entry {} but the log holds entries {} to {}: log and store do not belong \
-                 together",
+                "the store has applied entry {} but the log holds entries {} to {}: the WAL and the store do not \
+                 belong together",
                 options.applied,
                 tail.first(),
                 tail.last()

@@ -166,7 +166,7 @@ impl WalReadRequest {
         };
         log.read_from(self.first, self.last, is_valid).unwrap_or_else(|error| {
             warn!(
-                "a member lacks entries that are no longer in the WAL, and gets a Raft snapshot",
+                "a member needs entries that are no longer in the WAL, and gets a Raft snapshot",
                 index = self.first.get(),
                 error = error.to_string()
             );

@@ -81,17 +81,20 @@ impl RaftPeerHandler {
 
 impl transport::PeerHandler for RaftPeerHandler {
     fn frame(&self, from: MemberId, kind: FrameKind, payload: &[u8]) -> Result<(), String> {
-        let named = |what: &'static str| move |error: &'static str| format!("{what} {error}");
+        let named = |what: &'static str| move |error: &'static str| format!("invalid {what}: {error}");
         let event = match kind {
             FrameKind::Message => {
-                let message = wire::decode(payload).map_err(named("a message"))?;
+                let message = wire::decode(payload).map_err(named("Raft message"))?;
                 if message.from != from.0 {
-                    return Err(format!("a message in the name of member {:x}", message.from));
+                    return Err(format!(
+                        "invalid Raft message: its sender {:x} is not the member that opened the connection",
+                        message.from
+                    ));
                 }
                 RaftEvent::Message(Box::new(message))
             }
             FrameKind::Forward => {
-                let mut entries = wire::decode_forward(payload).map_err(named("commands"))?;
+                let mut entries = wire::decode_forward(payload).map_err(named("forwarded proposals"))?;
                 // The connection stays: a member that has just joined may lead, and get a level that it was never asked
                 // for.
                 let log = |reason: anyhow::Error| {
@@ -105,7 +108,7 @@ impl transport::PeerHandler for RaftPeerHandler {
                 RaftEvent::Forwarded { from, entries }
             }
             FrameKind::Placed => {
-                RaftEvent::Placed(wire::decode_placement(payload).map_err(named("a response to forwarded proposals"))?)
+                RaftEvent::Placed(wire::decode_placement(payload).map_err(named("response to forwarded proposals"))?)
             }
             FrameKind::RpcRequest | FrameKind::RpcResponse => return self.peer_rpcs.handle(from, kind, payload),
             FrameKind::Ping
@@ -120,7 +123,7 @@ impl transport::PeerHandler for RaftPeerHandler {
             | FrameKind::Level
             | FrameKind::Offer
             | FrameKind::OfferRequest => {
-                return Err(format!("a frame of an unexpected kind: {kind:?}"));
+                return Err(format!("unexpected peer frame of kind {kind:?}"));
             }
         };
         self.inbox.push_from_peer(event, payload.len());

@@ -200,7 +200,7 @@ impl<O: RaftIo> RaftRound<O> {
             self.parts.io.fatal(why);
         }
         for warning in effects.warnings {
-            warn!("a message of another member is dropped", reason = warning);
+            warn!("dropped a Raft message from another member", reason = warning);
         }
         if effects.disk_stalled {
             warn!("the leader's disk has stalled; transferring leadership");

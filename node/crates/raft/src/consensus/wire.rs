@@ -103,16 +103,16 @@ pub(crate) fn encode(message: &Message, out: &mut Vec<u8>) {
 pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
     let bytes = &mut bytes;
     if bytes.remaining() < HEADER_BYTES + 2 {
-        return Err("cut short");
+        return Err("the frame is truncated");
     }
     let mut message = Message::default();
     let code = bytes.get_u8();
-    let (kind, _) = KINDS.iter().find(|(_, known)| *known == code).ok_or("of an unknown kind")?;
+    let (kind, _) = KINDS.iter().find(|(_, known)| *known == code).ok_or("the kind is unknown")?;
     message.set_msg_type(*kind);
     message.reject = match bytes.get_u8() {
         0 => false,
         REJECT => true,
-        _ => return Err("with an unknown flag"),
+        _ => return Err("a flag is unknown"),
     };
     for field in [
         &mut message.to,
@@ -130,7 +130,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
     message.priority = bytes.get_i64_le();
     let context_bytes = usize::from(bytes.get_u16_le());
     if bytes.remaining() < context_bytes + 4 {
-        return Err("cut short");
+        return Err("the frame is truncated");
     }
     message.context = Bytes::copy_from_slice(&bytes[..context_bytes]);
     bytes.advance(context_bytes);
@@ -139,7 +139,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
         message.entries.push(entry(bytes)?);
     }
     if bytes.has_remaining() {
-        return Err("with bytes after its end");
+        return Err("the frame has trailing bytes");
     }
     check(&message)?;
     Ok(message)
@@ -147,14 +147,14 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Message, &'static str> {
 
 fn entry(bytes: &mut &[u8]) -> Result<Entry, &'static str> {
     if bytes.remaining() < ENTRY_HEADER_BYTES {
-        return Err("cut short");
+        return Err("the frame is truncated");
     }
     let mut entry = Entry::default();
     entry.set_entry_type(match bytes.get_u8() {
         0 => EntryType::EntryNormal,
         1 => EntryType::EntryConfChange,
         2 => EntryType::EntryConfChangeV2,
-        _ => return Err("with an entry of an unknown kind"),
+        _ => return Err("an entry has an unknown kind"),
     });
     entry.term = bytes.get_u64_le();
     entry.index = bytes.get_u64_le();
@@ -165,7 +165,7 @@ fn entry(bytes: &mut &[u8]) -> Result<Entry, &'static str> {
 /// Reads a length, which the caller has checked to be there, and copies that many bytes.
 fn decode_data(bytes: &mut &[u8]) -> Result<Bytes, &'static str> {
     let length = usize::try_from(bytes.get_u32_le()).unwrap_or(usize::MAX);
-    bytes.split_off(..length).map(Bytes::copy_from_slice).ok_or("cut short")
+    bytes.split_off(..length).map(Bytes::copy_from_slice).ok_or("the frame is truncated")
 }
 
 /// Checks the facts that raft takes for granted in every message.
@@ -173,14 +173,14 @@ fn check(message: &Message) -> Result<(), &'static str> {
     let kind = message.get_msg_type();
     // raft-rs treats a message without a term as a local one.
     if message.term == 0 && kind != MessageType::MsgReadIndex {
-        return Err("without a term");
+        return Err("the term is missing");
     }
     match kind {
         MessageType::MsgAppend => {
             let (mut index, mut term) = (message.index, message.log_term);
             for entry in &message.entries {
                 if Some(entry.index) != index.checked_add(1) || entry.term < term || entry.term > message.term {
-                    return Err("with entries that do not follow each other");
+                    return Err("the entries are out of order");
                 }
                 (index, term) = (entry.index, entry.term);
             }
@@ -188,9 +188,9 @@ fn check(message: &Message) -> Result<(), &'static str> {
         }
         // A ReadIndex context travels as the data of an entry.
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp if message.entries.len() == 1 => Ok(()),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => Err("without the context of its read"),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => Err("the ReadIndex context is missing"),
         _ if message.entries.is_empty() => Ok(()),
-        _ => Err("with entries that its kind has no use for"),
+        _ => Err("this kind of message must have no entries"),
     }
 }
 
@@ -214,24 +214,24 @@ pub(crate) fn decode_forward(mut bytes: &[u8]) -> Result<Vec<ProposalPayload>, &
     let mut entries = Vec::new();
     while bytes.has_remaining() {
         if bytes.remaining() < 8 + 1 + 4 {
-            return Err("cut short");
+            return Err("the frame is truncated");
         }
         let request_id = bytes.get_u64_le();
         let kind = match bytes.get_u8() {
             0 => EntryKind::Normal,
             1 => EntryKind::ConfChange,
-            _ => return Err("of an unknown kind"),
+            _ => return Err("the kind is unknown"),
         };
         let data = decode_data(&mut bytes)?;
         // Only a leader appends empty entries.
         if data.is_empty() {
-            return Err("with an empty command");
+            return Err("a command is empty");
         }
         // Decodes and re-encodes a ConfChange, because raft-rs reads it with a decoder that must see no bytes from a
         // network.
         let data = match kind {
             EntryKind::Normal => data,
-            _ => MemberChange::decode(&data).map_err(|_| "with a malformed ConfChange")?.encode(request_id),
+            _ => MemberChange::decode(&data).map_err(|_| "a ConfChange is malformed")?.encode(request_id),
         };
         entries.push(ProposalPayload { request_id, kind, data });
     }
@@ -258,17 +258,17 @@ pub(crate) fn encode_placement(placement: &Placement, out: &mut Vec<u8>) {
 /// What is wrong with the bytes.
 pub(crate) fn decode_placement(mut bytes: &[u8]) -> Result<Placement, &'static str> {
     if bytes.remaining() < 1 + 2 * 8 || !(bytes.remaining() - 1).is_multiple_of(8) {
-        return Err("cut short");
+        return Err("the frame is truncated");
     }
     let outcome = bytes.get_u8();
     let position = EntryPosition { index: Index::new(bytes.get_u64_le()), term: Term::new(bytes.get_u64_le()) };
     let outcome = match outcome {
-        0 if position.index.get() > u64::MAX / 2 => return Err("with an impossible log index"),
+        0 if position.index.get() > u64::MAX / 2 => return Err("the log index is out of range"),
         0 => Ok(position),
         1 => Err(Declined::NotLeader),
         2 => Err(Declined::TooManyRequests),
         3 => Err(Declined::ReconfigurationPending),
-        _ => return Err("with an unknown outcome"),
+        _ => return Err("the outcome is unknown"),
     };
     let mut request_ids = Vec::with_capacity(bytes.remaining() / 8);
     while bytes.has_remaining() {
@@ -317,9 +317,9 @@ mod tests {
     fn a_truncated_message_is_refused() {
         let bytes = encoded(&append());
         for length in 0..bytes.len() {
-            assert_eq!(decode(&bytes[..length]), Err("cut short"), "at {length}");
+            assert_eq!(decode(&bytes[..length]), Err("the frame is truncated"), "at {length}");
         }
-        assert_eq!(decode(&[&bytes[..], b"x"].concat()), Err("with bytes after its end"));
+        assert_eq!(decode(&[&bytes[..], b"x"].concat()), Err("the frame has trailing bytes"));
     }
 
     #[test]
@@ -329,15 +329,15 @@ mod tests {
             change(&mut message);
             decode(&encoded(&message)).unwrap_err()
         };
-        assert_eq!(refused(&|message| message.term = 0), "without a term");
-        let apart = "with entries that do not follow each other";
+        assert_eq!(refused(&|message| message.term = 0), "the term is missing");
+        let apart = "the entries are out of order";
         assert_eq!(refused(&|message| message.index = 9), apart);
         assert_eq!(refused(&|message| message.index = u64::MAX), apart);
         assert_eq!(refused(&|message| message.entries[1].term = 4), apart);
         assert_eq!(refused(&|message| message.entries[1].term = 8), apart);
-        let useless = "with entries that its kind has no use for";
+        let useless = "this kind of message must have no entries";
         assert_eq!(refused(&|message| message.set_msg_type(MessageType::MsgHeartbeat)), useless);
-        let no_context = "without the context of its read";
+        let no_context = "the ReadIndex context is missing";
         assert_eq!(refused(&|message| message.set_msg_type(MessageType::MsgReadIndexResp)), no_context);
     }
 
@@ -345,7 +345,7 @@ mod tests {
     fn bytes_that_mean_nothing_are_refused() {
         let mut bytes = encoded(&append());
         for (position, value, text) in
-            [(0, 0, "of an unknown kind"), (0, 99, "of an unknown kind"), (1, 2, "with an unknown flag")]
+            [(0, 0, "the kind is unknown"), (0, 99, "the kind is unknown"), (1, 2, "a flag is unknown")]
         {
             let before = std::mem::replace(&mut bytes[position], value);
             assert_eq!(decode(&bytes), Err(text));
@@ -353,7 +353,7 @@ mod tests {
         }
         let first_entry = HEADER_BYTES + 2 + 4;
         bytes[first_entry] = 3;
-        assert_eq!(decode(&bytes), Err("with an entry of an unknown kind"));
+        assert_eq!(decode(&bytes), Err("an entry has an unknown kind"));
     }
 
     #[test]
@@ -370,14 +370,14 @@ mod tests {
         assert_eq!(decode_forward(&bytes), Ok(entries));
         let whole: Vec<usize> = (0..bytes.len()).filter(|length| decode_forward(&bytes[..*length]).is_ok()).collect();
         assert_eq!(whole, [0, 8 + 1 + 4 + 3], "only whole commands");
-        assert_eq!(decode_forward(&[0; 13]), Err("with an empty command"));
+        assert_eq!(decode_forward(&[0; 13]), Err("a command is empty"));
         let kind_of_change = 8 + 1 + 4 + 3 + 8;
         let before = std::mem::replace(&mut bytes[kind_of_change], 2);
-        assert_eq!(decode_forward(&bytes), Err("of an unknown kind"));
+        assert_eq!(decode_forward(&bytes), Err("the kind is unknown"));
         bytes[kind_of_change] = before;
         let last = bytes.len() - change_bytes;
         bytes[last] = 0xff;
-        assert_eq!(decode_forward(&bytes), Err("with a malformed ConfChange"));
+        assert_eq!(decode_forward(&bytes), Err("a ConfChange is malformed"));
 
         let position = EntryPosition { index: Index::new(5), term: Term::new(2) };
         let declined = [Declined::NotLeader, Declined::TooManyRequests, Declined::ReconfigurationPending];
@@ -386,9 +386,9 @@ mod tests {
             let mut bytes = Vec::new();
             encode_placement(&placement, &mut bytes);
             assert_eq!(decode_placement(&bytes), Ok(placement));
-            assert_eq!(decode_placement(&bytes[..bytes.len() - 1]), Err("cut short"));
+            assert_eq!(decode_placement(&bytes[..bytes.len() - 1]), Err("the frame is truncated"));
             bytes[0] = 4;
-            assert_eq!(decode_placement(&bytes), Err("with an unknown outcome"));
+            assert_eq!(decode_placement(&bytes), Err("the outcome is unknown"));
         }
     }
 }

@@ -122,11 +122,14 @@ impl SnapshotReceiver {
     fn receive(&self, from: MemberId, connection: &mut TransferConnection) -> io::Result<()> {
         let header = match connection.receive(READ_TIMEOUT)? {
             (FrameKind::Head, payload) => SnapshotHeader::decode(payload).map_err(io::Error::other)?,
-            _ => return Err(io::Error::other("rows without a head")),
+            _ => return Err(io::Error::other("invalid snapshot: the first frame is not a header")),
         };
         let mark = header.mark;
         if self.is_redundant(mark.index) {
-            return Err(io::Error::other(format!("the rows as of entry {} are here already", mark.index)));
+            return Err(io::Error::other(format!(
+                "the snapshot at index {} is not needed: this member already has that data",
+                mark.index
+            )));
         }
         while let Some(unwanted) = self.take_obsolete() {
             self.remove(unwanted);
@@ -158,7 +161,10 @@ impl SnapshotReceiver {
         let imported = imported.map_err(io::Error::other);
         let imported = imported.and_then(|imported| match imported.2 {
             applied if (applied.index, applied.term) == (mark.index, mark.term) => Ok(imported),
-            applied => Err(io::Error::other(format!("rows as of entry {}, not {}", applied.index, mark.index))),
+            applied => Err(io::Error::other(format!(
+                "invalid snapshot: its data is at index {}, but its header says index {}",
+                applied.index, mark.index
+            ))),
         });
         let synced = imported.and_then(|imported| fs::File::open(dir)?.sync_all().map(|()| imported));
         let (store, writer, applied) = synced.map_err(|error| {
@@ -218,8 +224,8 @@ fn no_space(dir: &Path, store_bytes: u64) -> io::Error {
     let left_bytes = disk_reserve::available_bytes(dir);
     let (needed_mib, left_mib) = (store_bytes.div_ceil(1 << 20), left_bytes >> 20);
     let text = format!(
-        "{}: it takes about {needed_mib} MiB, and the member has {left_mib} MiB beside the reserve for writes; free \
-         space on its disk or enlarge it",
+        "{}: the snapshot needs about {needed_mib} MiB of disk space, but the receiving member has only {left_mib} \
+         MiB beside the reserve for writes; free space on its disk or enlarge it",
         payload::NO_SPACE
     );
     io::Error::new(io::ErrorKind::StorageFull, text)
@@ -258,7 +264,7 @@ impl RecordStream<'_> {
 
     /// `import` takes values, as long as they may come.
     fn read_frame(&mut self, import: Option<&mut StoreImport>) -> Result<(), StorageError> {
-        let failed = |source: io::Error| StorageError::Io { path: PathBuf::from("a member's snapshot"), source };
+        let failed = |source: io::Error| StorageError::Io { path: PathBuf::from("the incoming Raft snapshot"), source };
         let (kind, payload) = self.connection.receive(READ_TIMEOUT).map_err(failed)?;
         let mut check_space =
             |bytes: u64| disk_reserve::check(self.dir, bytes).inspect_err(|_| self.is_refused = true).map_err(failed);
@@ -281,11 +287,13 @@ impl RecordStream<'_> {
             (FrameKind::End, _) => {
                 let end = payload::decode_end(payload).map_err(io::Error::other).map_err(failed)?;
                 if end != (self.count, self.checksum) {
-                    return Err(failed(io::Error::other("rows are missing or differ from those that were sent")));
+                    return Err(failed(io::Error::other(
+                        "invalid snapshot: the record count or the checksum differs from the sender's",
+                    )));
                 }
                 self.has_ended = true;
             }
-            _ => return Err(failed(io::Error::other("a frame that has no place among rows"))),
+            _ => return Err(failed(io::Error::other("invalid snapshot: unexpected frame among the records"))),
         }
         self.checksum = crc32c::crc32c_append(self.checksum, payload);
         Ok(())

@@ -152,11 +152,13 @@ impl<R: Read> FrameReader<R> {
         let body = &self.buffer[start + HEADER_BYTES..start + HEADER_BYTES + length];
         let checksum = u32::from_le_bytes(self.buffer[start + 4..start + 8].try_into().expect("four bytes"));
         if crc32c::crc32c(body) != checksum {
-            return Err(invalid("a frame with a wrong checksum"));
+            return Err(invalid("invalid peer frame: checksum mismatch"));
         }
-        let (code, payload) = body.split_first().ok_or_else(|| invalid("an empty frame"))?;
-        let kind =
-            KINDS.iter().find(|kind| **kind as u8 == *code).ok_or_else(|| invalid("a frame of an unknown kind"))?;
+        let (code, payload) = body.split_first().ok_or_else(|| invalid("invalid peer frame: it is empty"))?;
+        let kind = KINDS
+            .iter()
+            .find(|kind| **kind as u8 == *code)
+            .ok_or_else(|| invalid("invalid peer frame: unknown kind"))?;
         Ok((*kind, payload))
     }
 
@@ -164,7 +166,7 @@ impl<R: Read> FrameReader<R> {
         let Some(header) = self.buffer[self.start..self.end].first_chunk::<4>() else { return Ok(None) };
         let length = usize::try_from(u32::from_le_bytes(*header)).unwrap_or(usize::MAX);
         if length == 0 || length > self.frame_bytes_max {
-            return Err(invalid("no frame of this protocol"));
+            return Err(invalid("the data is not a frame of Kuorum's peer protocol"));
         }
         Ok(Some(length))
     }
@@ -271,11 +273,14 @@ mod tests {
         }
         let claims_much = [&u32::MAX.to_le_bytes()[..], &[0; 4]].concat();
         let error = FrameReader::new(&claims_much[..]).next().unwrap_err();
-        assert_eq!(error.to_string(), "no frame of this protocol");
-        assert_eq!(FrameReader::new(&[0; 8][..]).next().unwrap_err().to_string(), "no frame of this protocol");
+        assert_eq!(error.to_string(), "the data is not a frame of Kuorum's peer protocol");
+        assert_eq!(
+            FrameReader::new(&[0; 8][..]).next().unwrap_err().to_string(),
+            "the data is not a frame of Kuorum's peer protocol"
+        );
         let mut unknown = 2_u32.to_le_bytes().to_vec();
         unknown.extend(crc32c::crc32c(&[99, 0]).to_le_bytes());
         unknown.extend([99, 0]);
-        assert_eq!(FrameReader::new(&unknown[..]).next().unwrap_err().to_string(), "a frame of an unknown kind");
+        assert_eq!(FrameReader::new(&unknown[..]).next().unwrap_err().to_string(), "invalid peer frame: unknown kind");
     }
 }

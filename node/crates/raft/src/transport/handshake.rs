@@ -108,24 +108,26 @@ impl Handshake {
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, (RefusalReason, String)> {
         let wrong = |what: String| (RefusalReason::Protocol, what);
         if bytes.len() < 2 {
-            return Err(wrong("a greeting cut short".to_owned()));
+            return Err(wrong("invalid peer handshake: it is truncated".to_owned()));
         }
         let protocol = bytes.get_u16_le();
         if protocol != PROTOCOL {
             return Err(wrong(format!(
-                "the caller speaks protocol {protocol} of members, this member speaks {PROTOCOL}; run the same version"
+                "the caller speaks peer protocol {protocol}, but this member speaks {PROTOCOL}; run the same version \
+                 of Kuorum on both"
             )));
         }
         if !(FIXED_BYTES - 2..=FIXED_BYTES - 2 + URLS_BYTES_MAX).contains(&bytes.len()) {
-            return Err(wrong("a greeting of the wrong length".to_owned()));
+            return Err(wrong("invalid peer handshake: wrong length".to_owned()));
         }
         let code = bytes.get_u8();
         let stream = PeerStream::ALL.into_iter().find(|stream| *stream as u8 == code);
-        let stream = stream.ok_or_else(|| wrong(format!("the caller wants a stream of unknown kind {code}")))?;
+        let stream = stream.ok_or_else(|| wrong(format!("invalid peer handshake: unknown stream kind {code}")))?;
         let mut number = || bytes.get_u64_le();
         let (cluster, from, to) = (ClusterId(number()), MemberId(number()), MemberId(number()));
         let data_dir = number();
-        let urls = str::from_utf8(bytes).map_err(|_| wrong("a greeting with URLs that are no text".to_owned()))?;
+        let urls = str::from_utf8(bytes)
+            .map_err(|_| wrong("invalid peer handshake: the peer URLs are not UTF-8".to_owned()))?;
         let peer_urls = urls.split(',').filter(|url| !url.is_empty()).map(str::to_owned).collect();
         let commas = urls.len() - urls.trim_start_matches(',').len();
         let level_max = Level(u32::try_from(commas).expect("the length is checked above"));
@@ -201,11 +203,12 @@ mod tests {
             }
             assert_eq!(Handshake::decode(&bytes[..FIXED_BYTES]).unwrap().peer_urls, [""; 0]);
             bytes[FIXED_BYTES] = 0xff;
-            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "a greeting with URLs that are no text");
+            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "invalid peer handshake: the peer URLs are not UTF-8");
             bytes.resize(FIXED_BYTES + URLS_BYTES_MAX + 1, b'u');
-            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "a greeting of the wrong length");
+            assert_eq!(Handshake::decode(&bytes).unwrap_err().1, "invalid peer handshake: wrong length");
             bytes[0] = 9;
-            let text = "the caller speaks protocol 9 of members, this member speaks 2; run the same version";
+            let text =
+                "the caller speaks peer protocol 9, but this member speaks 2; run the same version of Kuorum on both";
             assert_eq!(Handshake::decode(&bytes).unwrap_err().1, text);
         }
         for reason in REASONS {

@@ -171,7 +171,7 @@ impl InboundConnections {
                 let peers = self.peers()?;
                 peers.admit(&hello).map(|()| (hello, peers.0.local.fence.level_max()))
             }),
-            _ => Err((RefusalReason::Protocol, "the first frame is no greeting".to_owned())),
+            _ => Err((RefusalReason::Protocol, "the first frame is not a peer handshake".to_owned())),
         };
         let mut response = Vec::new();
         let (hello, level_max) = match checked {
@@ -223,7 +223,7 @@ impl InboundConnections {
             PeerStream::Snapshot => {
                 let is_member = peers.member_metrics(hello.from).is_some();
                 self.handler.receive_snapshot(hello.from, TransferConnection::new(connection, is_member));
-                "the transfer is over".to_owned()
+                "the snapshot transfer has ended".to_owned()
             }
             PeerStream::Messages => self.read_all(&peers, connection, hello),
             PeerStream::Requests => {

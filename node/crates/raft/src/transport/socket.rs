@@ -175,7 +175,7 @@ fn explain_error(error: io::Error) -> io::Error {
         Some(Error::AlertReceived(alert)) => {
             format!("the member there refuses the connection: {}", tls::alert_message(*alert))
         }
-        Some(Error::InvalidMessage(_)) => "no TLS is spoken there; correct the URL to http://".to_owned(),
+        Some(Error::InvalidMessage(_)) => "the peer does not use TLS; correct the URL to http://".to_owned(),
         _ => return tls::explain(error),
     };
     io::Error::new(io::ErrorKind::InvalidData, text)

@@ -432,8 +432,8 @@ fn refusals_say_what_to_do() {
     assert_eq!(says(&hello(5, 9, 1, 7)), None, "a member that was added while this one was away");
     for (hello, text) in [
         (hello(6, 2, 1, 7), "give all members the same --initial-cluster, --initial-cluster-token and --restore-from"),
-        (hello(5, 2, 3, 7), "but here is member 1; correct its peer URL"),
-        (hello(5, 1, 1, 7), "here is member 1 itself"),
+        (hello(5, 2, 3, 7), "but reached member 1; correct the peer URL of the dialled member"),
+        (hello(5, 1, 1, 7), "reached member 1 itself"),
         (hello(5, 4, 1, 7), "member 4 has been permanently removed from cluster 5"),
         (hello(5, 2, 1, 8), "remove the member from the cluster and add it anew"),
     ] {

@@ -72,7 +72,7 @@ impl fmt::Display for StorageError {
             },
             Self::NoSpace { needed_bytes, free_bytes } => write!(
                 f,
-                "this takes up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
+                "the operation needs up to {} MiB on the store's disk, and {} MiB are free; free some disk space first",
                 needed_bytes.div_ceil(1 << 20),
                 free_bytes >> 20
             ),

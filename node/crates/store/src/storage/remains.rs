@@ -196,7 +196,7 @@ impl TreeRemains {
 }
 
 fn read_error(error: lsm_tree::Error) -> StorageError {
-    engine_error("a block that was readable a moment ago can't be read; try again")(error.into())
+    engine_error("a block that was readable earlier can't be read now; try again")(error.into())
 }
 
 /// The numbers of the files whose names are this prefix and a number, in order.

@@ -72,7 +72,7 @@ pub(super) fn check(path: &Path) -> Result<(), StorageError> {
     let footer_offset = length.saturating_sub(FOOTER_BYTES as u64);
     intact_contents(&tail, tail_offset)
         .map(drop)
-        .ok_or_else(|| corrupt_file(path, footer_offset, "the table is cut short, or its end is corrupt"))
+        .ok_or_else(|| corrupt_file(path, footer_offset, "the table is truncated, or its end is corrupt"))
 }
 
 /// The table of contents, if it matches the footer. Its stored length is ignored, as fjall does.

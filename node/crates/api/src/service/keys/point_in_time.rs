@@ -16,7 +16,9 @@ use crate::service::{Node, Result};
 
 pub(crate) async fn point_in_time(node: Arc<Node>, _: Arc<Caller>, request: MomentRequest) -> Result<MomentResponse> {
     if request.revision < 0 || (request.revision > 0 && request.at_ms > 0) {
-        return Err(Refusal::Invalid("a moment is either a time or a positive revision; set only one".to_owned()));
+        return Err(Refusal::Invalid(
+            "a point in time is either `at_ms` or a positive `revision`; set only one".to_owned(),
+        ));
     }
     node.consensus.read_barrier().await?;
     let compacted = node.store.get().compacted();

@@ -145,7 +145,7 @@ fn facts(node: &Node) -> Facts {
     add("member", &"", format!("the feature level was raised to {}", node.members.level().0), None);
     add("compaction", &"", format!("the history was compacted to revision {}", node.store.get().compacted().0), None);
     if let (count @ 1.., Some(own)) = (repaired_values(), name(node.header_fields.member_id)) {
-        add("repair", &"", format!("{own} has repaired damaged values: {count} since its start"), None);
+        add("repair", &"", format!("{own} has repaired corrupt values: {count} since its start"), None);
     }
     if let Some(bytes) = node.plugins.quota().size_bytes() {
         add("policy", &"", format!("the quota was set to {bytes} bytes"), Some("the quota was reset".to_owned()));

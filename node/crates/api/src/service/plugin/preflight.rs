@@ -37,8 +37,10 @@ pub(crate) async fn run(
     let mut response = match node.loaded_plugins.prepared(&found.identity) {
         Some(prepared) => try_prepared(&node, &caller, prepared).await?,
         None => {
-            let warnings =
-                vec!["it could not be tried, since the member that was asked has not prepared it".to_owned()];
+            let warnings = vec![
+                "the preflight check was skipped, because the member that answered has not prepared the plugin"
+                    .to_owned(),
+            ];
             PluginTrialResponse { warnings, ..PluginTrialResponse::default() }
         }
     };

@@ -130,7 +130,10 @@ impl ComponentUpload {
         self.slot.count_bytes(bytes.len());
         self.received_bytes += bytes.len() as u64;
         if self.received_bytes > self.component_bytes {
-            return Err(Refusal::Invalid(format!("more came than the {} bytes announced", self.component_bytes)));
+            return Err(Refusal::Invalid(format!(
+                "the upload has more than the {} bytes that it announced",
+                self.component_bytes
+            )));
         }
         self.hasher.update(&bytes);
         self.rest.extend_from_slice(&bytes);
@@ -165,12 +168,14 @@ impl ComponentUpload {
         }
         if self.received_bytes != self.component_bytes {
             return Err(Refusal::Invalid(format!(
-                "{} bytes of the component came, and {} were announced",
+                "the upload has {} bytes of the component, but announced {}",
                 self.received_bytes, self.component_bytes
             )));
         }
         if std::mem::take(&mut self.hasher).finalize().as_slice() != self.sha256 {
-            return Err(Refusal::Invalid("the bytes that came have another SHA-256 than was announced".to_owned()));
+            return Err(Refusal::Invalid(
+                "the SHA-256 of the uploaded bytes differs from the announced one".to_owned(),
+            ));
         }
         Ok(Some(std::mem::take(&mut self.rest).freeze()))
     }

@@ -85,7 +85,11 @@ impl Disks for SystemDisks {
             return;
         }
         match fs::remove_file(&path) {
-            Ok(()) => info!("released the ballast, since the disk is nearly full", path = path, bytes = bytes),
+            Ok(()) => info!(
+                "released the ballast file (reserved disk space), because the disk is nearly full",
+                path = path,
+                bytes = bytes
+            ),
             // Another thread was quicker.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => warn!("the ballast can't be released; delete it", path = path, error = error.to_string()),

@@ -152,7 +152,7 @@ impl Dialer {
             if is_confirmed {
                 offers.check(&self.inbound, now_ms(begun));
             } else if age > CLAIMED_FOR {
-                return Err(io::Error::other("the member list does not confirm its claimed URL"));
+                return Err(io::Error::other("the URL that the peer advertises is not in the member list"));
             }
             Ok(())
         });
@@ -217,8 +217,8 @@ impl Offers {
         let is_blocked = if self.takes_offers { route == Some(Route::Reversed) } else { needs_offer };
         if is_blocked && hello.stream == PeerStream::Messages && !std::mem::replace(&mut self.has_warned, true) {
             let consequence = match self.takes_offers {
-                true => "it answers over connections that this member opens",
-                false => "it can't answer this member, since it runs an older build; or else it hangs",
+                true => "the peer answers over connections that this member opens",
+                false => "the peer can't answer this member: it runs an older build, or it hangs",
             };
             warn!(
                 "this member reaches a peer that does not reach it; open this member's peer URLs to that peer",

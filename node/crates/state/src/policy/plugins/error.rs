@@ -113,7 +113,7 @@ impl fmt::Display for PluginChangeError {
                 "chunk {number} of a component is out of range or has the wrong size (up to {CHUNK_BYTES} bytes)"
             ),
             Self::FailureTooLarge => write!(f, "a failure message may have up to {FAILURE_BYTES_MAX} bytes"),
-            Self::UnknownMode(mode) => write!(f, "mode {mode} is none of off (0), shadow (1), enforce (2)"),
+            Self::UnknownMode(mode) => write!(f, "mode {mode} is not valid: use off (0), shadow (1) or enforce (2)"),
             Self::Empty => write!(f, "a change of the plugins that this version does not know"),
             Self::NoPlugin(name) => write!(f, "there is no plugin {name}"),
             Self::NoRevision { name, revision: 0 } => write!(f, "plugin {name} has no current or candidate revision"),
@@ -126,13 +126,13 @@ impl fmt::Display for PluginChangeError {
             Self::NoPrevious(name) => write!(f, "plugin {name} has no revision to go back to"),
             Self::NoComponent => write!(f, "the component is missing or incomplete: upload it first"),
             Self::UploadReplaced => {
-                write!(f, "another upload of the same component, or newer ones, replaced this one: start again")
+                write!(f, "a newer upload replaced this upload of the component: start again")
             }
             Self::TooManyPlugins => write!(f, "there are {PLUGINS_MAX} plugins already: remove one first"),
             Self::ComponentsTooLarge => write!(
                 f,
-                "with this component there would be more than {COMPONENTS_BYTES_MAX} bytes of them: remove a plugin \
-                 first"
+                "with this component, all components together would exceed {COMPONENTS_BYTES_MAX} bytes: remove a \
+                 plugin first"
             ),
             Self::NoMember => write!(f, "the acknowledgement is not from a member"),
             Self::EpochMoved { expected, epoch } => write!(

@@ -42,7 +42,8 @@ impl TrustedKeys {
         match self.0.iter().any(|key| key.verify_strict(component, &signature).is_ok()) {
             true => Ok(()),
             false => Err(format!(
-                "the signature of the plugin is by none of the {} keys that this member trusts, or of another file",
+                "the plugin's signature matches none of the {} keys that this member trusts; sign this exact file \
+                 with a trusted key",
                 self.0.len()
             )),
         }
@@ -62,7 +63,7 @@ impl fmt::Display for PublicKeyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoKey => write!(f, "there is no \"{PEM_BEGIN}\" in it"),
-            Self::NoEnd => write!(f, "a public key has no end"),
+            Self::NoEnd => write!(f, "a public key has no \"{PEM_END}\" line"),
             Self::NotBase64(error) => write!(f, "a public key is not base64: {error}"),
             Self::NotEd25519 => write!(f, "a public key is not an Ed25519 key"),
         }
@@ -119,21 +120,24 @@ mod tests {
     fn all_else_is_refused() {
         let refused = |pem, component: &[u8], signature: &[u8]| keys(pem).check(component, signature).unwrap_err();
         assert!(refused(PEM, COMPONENT, b"").starts_with("the plugin is not signed"));
-        assert!(refused(OTHER_PEM, COMPONENT, &signature()).contains("by none of the 1 keys"));
-        assert!(refused(PEM, b"another component", &signature()).contains("of another file"));
+        assert!(refused(OTHER_PEM, COMPONENT, &signature()).contains("matches none of the 1 keys"));
+        assert!(refused(PEM, b"another component", &signature()).contains("sign this exact file"));
         assert_eq!(refused(PEM, COMPONENT, &signature()[..63]), "an Ed25519 signature has 64 bytes; this one has 63");
         let mut flipped = signature();
         flipped[10] ^= 1;
-        assert!(refused(PEM, COMPONENT, &flipped).contains("by none"));
+        assert!(refused(PEM, COMPONENT, &flipped).contains("matches none"));
         flipped[63] = 0xff;
-        assert!(refused(PEM, COMPONENT, &flipped).contains("by none"));
+        assert!(refused(PEM, COMPONENT, &flipped).contains("matches none"));
     }
 
     #[test]
     fn a_file_without_a_key_is_refused() {
         let problem = |text: &str| parse_public_keys(text).unwrap_err().to_string();
         assert_eq!(problem(""), "there is no \"-----BEGIN PUBLIC KEY-----\" in it");
-        assert_eq!(problem(PEM.split_once("-----END").unwrap().0), "a public key has no end");
+        assert_eq!(
+            problem(PEM.split_once("-----END").unwrap().0),
+            "a public key has no \"-----END PUBLIC KEY-----\" line"
+        );
         assert_eq!(problem(&PEM.replacen("MCow", "MCox", 1)), "a public key is not an Ed25519 key");
         assert!(problem(&PEM.replacen("MCow", "M!", 1)).starts_with("a public key is not base64"));
     }

@@ -121,7 +121,7 @@ impl TableRemains {
                 last_key = records.last().map(key);
                 self.blocks.push((offset as u64, length));
             } else if open_gap.is_none() {
-                let what = if length > rest.len() { "the file is cut short" } else { "checksum mismatch" };
+                let what = if length > rest.len() { "the file is truncated" } else { "checksum mismatch" };
                 gaps.push(FileCorruption {
                     after: last_key.clone(),
                     ..FileCorruption::new(&self.path, offset as u64, FileFault::BadData(what))

@@ -18,7 +18,7 @@ use crate::storage::fjall_engine::FjallEngine;
 
 /// LZ4 shrinks nothing by a larger factor. That bounds what a wrong pointer can allocate.
 const RATIO_MAX: u32 = 255;
-const MALFORMED: StorageError = StorageError::CorruptRecord { what: "received values are cut short or out of order" };
+const MALFORMED: StorageError = StorageError::CorruptRecord { what: "received values are truncated or out of order" };
 const CORRUPT: StorageError = StorageError::CorruptRecord { what: "a received value fails its checksum" };
 
 /// Maps the sender's addresses to the receiver's.

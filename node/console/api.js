@@ -206,7 +206,7 @@ export function useStream(name, requests, receive, isOn) {
     const stop = new AbortController();
     (async () => {
       while (isOn && !stop.signal.aborted) {
-        // A stream may be silent from its start, so one that has not failed for a moment counts as open.
+        // A stream may be silent from its start, so one that has not failed for a short time counts as open.
         const opened = setTimeout(() => setError(undefined), RETRY_MS / 2);
         try {
           for await (const message of stream(name, latest.current.requests(), stop.signal)) latest.current.receive(message);

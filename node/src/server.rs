@@ -105,7 +105,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     log_startup(config);
     options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;
     let policies = match initial_policies::read(config, &plugins) {
-        // A member that joins needs no such file. A founder reads it again.
+        // A member that joins needs no such file. An initial member reads it again.
         Err(error) if options.auto_join => {
             warn!(
                 "--initial-policies is not valid; this member can join a cluster, but can't bootstrap a new one",

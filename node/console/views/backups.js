@@ -97,9 +97,9 @@ function Restore({ listing: { target = {}, tail }, restorable, gaps, broken, par
   }
   const gap = gaps.find(([from, to]) => from < moment.atMs && moment.atMs < to);
   let result = html`<${RestoreCommand} target=${target} moment=${moment} newest=${tail?.revision ?? newest.revision} />`;
-  if (gap) result = html`<${Notice} tone="critical" title="This moment lies in a gap.">Nothing between ${time(gap[0])} and ${time(gap[1])} can be restored.<//>`;
+  if (gap) result = html`<${Notice} tone="critical" title="This point in time lies in a gap.">Nothing between ${time(gap[0])} and ${time(gap[1])} can be restored.<//>`;
   if (moment.atMs < first || moment.atMs > last) {
-    result = html`<${Notice} tone="critical" title="No backup covers this moment.">Choose one from ${time(first)} to ${time(last)}.<//>`;
+    result = html`<${Notice} tone="critical" title="No backup covers this point in time.">Choose one from ${time(first)} to ${time(last)}.<//>`;
   }
   const faults = [gaps.length > 0 && plural(gaps.length, 'gap'), broken > 0 && `${plural(broken, 'backup')} can't be restored`].filter(Boolean);
   /** @typedef {{ currentTarget: HTMLInputElement }} InputEvent */
@@ -110,12 +110,12 @@ function Restore({ listing: { target = {}, tail }, restorable, gaps, broken, par
         ${[...marks].map(([place, { isFull, isVerified }]) =>
           html`<i class="mark ${isFull ? 'full' : ''} ${isVerified ? 'verified' : ''}" style=${{ left: `${(100 * place) / MARKS}%` }} />`)}
       </div>
-      <input type="range" aria-label="Moment to restore" aria-valuetext=${time(moment.atMs)} min="0" max=${MARKS} value=${share(moment.atMs) * MARKS} disabled=${first === last}
+      <input type="range" aria-label="Point in time to restore" aria-valuetext=${time(moment.atMs)} min="0" max=${MARKS} value=${share(moment.atMs) * MARKS} disabled=${first === last}
         onInput=${(/** @type {InputEvent} */ event) => choose(first + Math.round(((last - first) * event.currentTarget.valueAsNumber) / MARKS))} />
       <div class="times"><span>${time(first)}</span><span>${time(last)}</span></div>
     </div>
     <ul class="legend"><li><i class="mark full" />full</li><li><i class="mark" />incremental</li><li><i class="mark full verified" />verified</li><li><i class="gap" />gap</li></ul>
-    <label class="moment">Moment, in UTC <input type="datetime-local" step="1" value=${moment.atMs > 0 ? new Date(moment.atMs).toISOString().slice(0, 19) : ''}
+    <label class="moment">Point in time, in UTC <input type="datetime-local" step="1" value=${moment.atMs > 0 ? new Date(moment.atMs).toISOString().slice(0, 19) : ''}
       onChange=${(/** @type {InputEvent} */ event) => choose(Date.parse(`${event.currentTarget.value}Z`))} /></label>
     ${result}
   <//>`;

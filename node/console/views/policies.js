@@ -161,7 +161,7 @@ function ActivateDialog(props) {
       ${plan.before && html`<p>Before: ${visible(plan.before.text)}.</p>`}
       ${plan.after && html`<p>After: ${visible(plan.after.text)}.</p>`}`)}
     ${data?.existing_keys && html`<p>It would ${visible(data.existing_keys.text)}.</p>`}
-    ${data?.objections?.map((text) => html`<${Notice} tone="critical" title="Its trial has failed:">${visible(text)}<//>`)}
+    ${data?.objections?.map((text) => html`<${Notice} tone="critical" title="The preflight check failed:">${visible(text)}<//>`)}
     ${data?.warnings?.map((text) => html`<${Notice} tone="warning" title="Warning:">${visible(text)}<//>`)}
     ${needsForce && html`<label class="check"><input type="checkbox" checked=${isForced} onChange=${() => setForced(!isForced)} /> Enforce it all the same</label>`}
   <//>`;

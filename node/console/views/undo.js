@@ -1,4 +1,4 @@
-// The changes below a prefix, and the command that undoes the chosen ones or restores a moment. The console itself restores nothing.
+// The changes below a prefix, and the command that undoes the chosen ones or restores a point in time. The console itself restores nothing.
 
 import { asCallError, call, isProxied, useCall, useLoad } from '../api.js';
 import { fromWire, parse, show } from '../bytes.js';
@@ -49,7 +49,7 @@ export function Undo({ params, identity }) {
       It can't compare keys with the past. Upgrade it, or open the console of a newer member.<//>` : whenLoaded(clock, draw)}`;
 }
 
-/** The request for the moment in the URL, if that is valid. @param {Params} params @returns {Choice | undefined} */
+/** The request for the point in time in the URL, if that is valid. @param {Params} params @returns {Choice | undefined} */
 function choiceOf({ revision = '', through, kinds = '', time: text = '' }) {
   const isRevision = (/** @type {string} */ it) => /^[1-9]\d{0,17}$/.test(it);
   if (through && !(isRevision(through) && isRevision(revision) && BigInt(through) > BigInt(revision) && /^(deletes|puts|)$/.test(kinds))) return undefined;
@@ -209,7 +209,7 @@ function Differences({ choice, moment, params, identity }) {
   const { revision = '', at_ms: atMs, uncertain_revision: uncertain } = moment;
   const [sofar, setSofar] = useState(NO_DIFFERENCE);
   const loaded = useLoad((signal) => compare({ prefix: btoa(prefix), revision }, setSofar, signal), []);
-  // The compaction came after the moment was looked up, so its oldest time is out of date.
+  // The compaction came after the point in time was looked up, so its oldest time is out of date.
   if (loaded.data?.isCompacted) return html`<${Compacted} choice=${choice} moment=${{}} params=${params} identity=${identity} />`;
   const found = loaded.data ?? sofar;
   const total = found.deleted + found.changed + found.created;
@@ -288,6 +288,6 @@ function NamespaceHint({ prefix, keys }) {
   const [, root, name = 'NAME'] = matches.find((match) => match?.[2]) ?? matches.find(Boolean) ?? [];
   return root && html`<${Notice} title="Kubernetes.">
     To restore a namespace with all its objects, owners first, use <code>--namespace ${name}${root !== '/registry' && ` --kubernetes-prefix ${root}`}</code> in place
-    of <code>${prefix ? '--prefix' : '--all'}</code>, with a moment before its deletion began. <code>--crd NAME</code> does the same for a CRD.
+    of <code>${prefix ? '--prefix' : '--all'}</code>, with a point in time before its deletion began. <code>--crd NAME</code> does the same for a CRD.
   <//>`;
 }

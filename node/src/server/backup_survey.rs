@@ -1,4 +1,4 @@
-//! Looks for this cluster's backups before a member founds, restores or forces it: behind the backup-target plugin
+//! Looks for this cluster's backups before a member bootstraps, restores or forces it: behind the backup-target plugin
 //! that `--initial-policies` enforce, and in the place that its flags name.
 
 use std::cell::Cell;

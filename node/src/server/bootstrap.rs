@@ -4,10 +4,10 @@
 //! member/index-00    the highest level of the build that made this member as one of a new cluster
 //! ```
 //!
-//! Every cluster begins at level 0, since some founders may run an older build. Once all voters say that they are
-//! founders, any of them takes the two steps of `kuorum upgrade finalize`. A member that joins, is rebuilt or takes
-//! over from etcd has no such file. An older build removes it, so an upgrade from that build is never finalized
-//! unasked.
+//! Every cluster begins at level 0, since some initial members may run an older build. Once all voters say that they
+//! are initial members, any of them takes the two steps of `kuorum upgrade finalize`. A member that joins, is rebuilt
+//! or takes over from etcd has no such file. An older build removes it, so an upgrade from that build is never
+//! finalized unasked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use tokio::runtime::Runtime;
 
 use super::new_runtime;
 
-/// The pause between two attempts, while a founder is missing.
+/// The pause between two attempts, while an initial member is missing.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Raises the level if all founders are there. Otherwise a thread goes on trying for as long as one is missing.
+/// Raises the level if all initial members are there. Otherwise a thread goes on trying for as long as one is missing.
 pub(super) fn raise_level(node: &Arc<Node>) {
     if node.members.level() >= node.own.build.founder_level {
         return;
@@ -38,7 +38,7 @@ pub(super) fn raise_level(node: &Arc<Node>) {
             std::thread::sleep(RETRY_DELAY);
         }
     };
-    if let Err(error) = std::thread::Builder::new().name("founding".into()).spawn(retry) {
+    if let Err(error) = std::thread::Builder::new().name("bootstrap".into()).spawn(retry) {
         fatal!("a thread can't be started", error = error.to_string());
     }
 }

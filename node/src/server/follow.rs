@@ -1,6 +1,6 @@
 //! Warm takeover (--follow-etcd): keeps a copy of a running etcd member, and takes its place as soon as it stops.
 //!
-//! - `etcd` knows etcd's files, and tells by its locks whether it runs.
+//! - `etcd` knows etcd's files, and detects by its locks whether it runs.
 //! - `replica` is the copy: a store and a WAL, which follow etcd's WAL.
 //! - `maintenance` compacts that store, and compares its hash with etcd's.
 //! - `peers` checks that the other members can be dialled.

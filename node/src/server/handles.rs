@@ -52,7 +52,7 @@ pub(super) struct SharedHandles {
     pub(super) tap: BackupTap,
     /// Lets backups read the entries that the tap lacks.
     pub(super) wal: Reader,
-    /// The last index of the Raft log at the start. Backups tell a rollback by it.
+    /// The last index of the Raft log at the start. Backups detect a rollback by it.
     pub(super) wal_end: Index,
     pub(super) backups: kuorum_backup::BackupHandle,
     /// The memory budget for buffered responses.

@@ -1,7 +1,8 @@
 //! Raises the quota if data from etcd takes more space here, so that it keeps the headroom that it had.
 //!
 //! ```text
-//! member/from-etcd    the size of etcd's database. A takeover or a restore writes it, and the first start that serves removes it.
+//! member/from-etcd    the size of etcd's database. A takeover or a restore writes it, and the first start that serves
+//! removes it.
 //! ```
 //!
 //! The store has each key twice until its change is compacted, so long keys with small values take up to twice the

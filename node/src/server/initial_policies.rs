@@ -4,10 +4,10 @@
 //! member/initial-policies    exists from the member's first start until the cluster has its policies
 //! ```
 //!
-//! A member accepts clients only after it has published its name through Raft, and a founder with the marker does not
-//! publish before the policies are in force. So a published name is the replicated record that founding is over, and
-//! that operators may have changed the policies since. Until there is one, the leader applies the file, and the others
-//! wait. Applying is idempotent, so a crash or a new leader only repeats it.
+//! A member accepts clients only after it has published its name through Raft, and an initial member with the marker
+//! does not publish before the policies are in force. So a published name is the replicated record that the bootstrap
+//! is over, and that operators may have changed the policies since. Until there is one, the leader applies the file,
+//! and the others wait. Applying is idempotent, so a crash or a new leader only repeats it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,14 +28,14 @@ use kuorum_state::refusal::Refusal;
 use super::plugins::PluginSettings;
 use super::{bootstrap, new_runtime};
 
-/// Failed attempts of a leader that reaches all founders. After that many, the member exits.
+/// Failed attempts of a leader that reaches all initial members. After that many, the member exits.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
-/// How often a founder logs what it waits for.
+/// How often an initial member logs what it waits for.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reads and checks the file if this start founds a cluster. It writes nothing to the data directory.
+/// Reads and checks the file if this start bootstraps a cluster. It writes nothing to the data directory.
 pub(super) fn read(config: &Config, settings: &PluginSettings) -> Result<Option<InitialPolicies>> {
     let Some(path) = &config.plugins.initial_policies else { return Ok(None) };
     let data_dir = &config.member.data_dir;
@@ -114,7 +114,7 @@ impl PendingPolicies {
                     let Err(error) = self.apply(node, opener)? else { break };
                     warn!("the initial policies are not applied yet", error = format!("{error:#}"));
                     std::thread::sleep(RETRY_DELAY);
-                    // A lost leadership or founder is no fault of the file.
+                    // A lost leadership or initial member is no fault of the file.
                     failures += u32::from(matches!(progress(node), Progress::Due));
                     if failures == ATTEMPTS_MAX {
                         return Err(error);
@@ -152,7 +152,7 @@ impl PendingPolicies {
         Ok(applied.inspect(|()| info!("the initial policies are in force", path = self.path.display().to_string())))
     }
 
-    /// Logs whether another member has founded the cluster with the policies of this member's file.
+    /// Logs whether another member has bootstrapped the cluster with the policies of this member's file.
     fn compare(&self, node: &Node) {
         let Some(policies) = &self.policies else {
             return info!("the cluster is bootstrapped already; --initial-policies is ignored");
@@ -174,7 +174,7 @@ impl PendingPolicies {
 enum Progress {
     /// A member has been ready for clients.
     Bootstrapped,
-    /// This member leads, and reaches all founders.
+    /// This member leads, and reaches all initial members.
     Due,
     Waiting(String),
     Stopped,

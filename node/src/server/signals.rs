@@ -103,7 +103,7 @@ impl Signals {
 const EXTEND_TIMEOUT: &str = "EXTEND_TIMEOUT_USEC=30000000";
 const EXTEND_TIMEOUT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Whether systemd has been told that the start is complete.
+/// Whether systemd has been notified that the start is complete.
 static IS_READY: AtomicBool = AtomicBool::new(false);
 
 /// Ends the start for systemd. Until then its timeout is extended, since a restart brings no quorum.

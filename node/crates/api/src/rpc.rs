@@ -1,7 +1,8 @@
 //! Client connections, and gRPC on them. The handlers are in [`crate::service`].
 //!
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
-//! - [`pending_connections`] holds clients until the member serves them. Only a [`state_request`] is answered before that.
+//! - [`pending_connections`] holds clients until the member serves them. Only a [`state_request`] is answered before
+//!   that.
 //! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered
 //!   bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).

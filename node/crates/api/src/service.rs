@@ -177,7 +177,7 @@ pub struct Backups {
     pub recipients: String,
 }
 
-/// The state of calls that move much data in pieces: uploads, large ranges and snapshots.
+/// The state of calls that move much data in chunks: uploads, large ranges and snapshots.
 pub struct Transfers {
     /// Slots for plugin uploads. Each upload holds a chunk of its component in memory.
     pub upload_slots: StreamSlots,

@@ -48,7 +48,7 @@ pub enum Failpoint {
     RemovedMemberReturns,
     /// A member that was dropped while it had no quorum stays in Raft.
     DroppedMemberVotes,
-    /// A lone founder serves on, although a caller lists it.
+    /// A lone initial member serves on, although a caller lists it.
     SecondClusterServes,
     /// The first backup of a cluster waits for a regular turn, and so does the tail.
     FirstBackupWaits,
@@ -56,7 +56,7 @@ pub enum Failpoint {
     NewKeyContinuesChain,
     /// Only backups count as signs of life, so a rehearsal passes for the successor of its cluster.
     RehearsalSucceeds,
-    /// Pieces and old backups make way for a backup that nobody has read.
+    /// Tail segments and old backups make way for a backup that nobody has read.
     RemovalWithoutReadBack,
     /// A restore tries one full backup, and no other.
     RestoreByOneChain,

@@ -1,4 +1,4 @@
-//! Tells whether the calling thread is an I/O worker. Those serve peers too, so they must never wait for one.
+//! Reports whether the calling thread is an I/O worker. Those serve peers too, so they must never wait for one.
 
 use std::cell::Cell;
 

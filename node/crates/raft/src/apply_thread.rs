@@ -372,7 +372,7 @@ impl ApplyLoop {
         }
     }
 
-    /// Tells the handler of a committed batch that had the unreadable entry, or one that might become so.
+    /// Notifies the handler of a committed batch that had the unreadable entry, or one that might become so.
     fn finish_unreadable(&mut self) {
         if self.parts.applier.take_needed_large_value()
             && let Some(handler) = &mut self.parts.corruption
@@ -387,7 +387,7 @@ impl ApplyLoop {
         }
     }
 
-    /// Tells the other threads what a committed batch has changed.
+    /// Reports to the other threads what a committed batch has changed.
     fn announce(&mut self, reconfigured: Vec<RaftEvent>) {
         if !reconfigured.is_empty() {
             (self.parts.members_changed)();

@@ -12,7 +12,7 @@
 //!   records  the store's size            ->    refuses if its disk lacks the space
 //!   values   in the order of their files ->    verifies each, and appends it to a new store
 //!   records  keyspace, records ...       ->    imports them
-//!   end      record count, checksum      ->    syncs and opens the store, tells Raft
+//!   end      record count, checksum      ->    syncs and opens the store, notifies Raft
 //!                                        <-    acknowledgement
 //! ```
 //!

@@ -181,7 +181,7 @@ impl World {
         }
     }
 
-    /// The term and id of the member that believes to lead in the highest term.
+    /// The term and id of the member that considers itself the leader in the highest term.
     pub(super) fn leader(&self) -> Option<(Term, u64)> {
         let leaders = self.members.values().filter_map(|member| {
             let term = member.process.as_ref()?.leader_term()?;

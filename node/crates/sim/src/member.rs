@@ -94,8 +94,8 @@ pub(super) enum ProcessEnd {
 }
 
 impl MemberFiles {
-    /// Creates a founding member, whose WAL begins with the founding entries, or a joining one if `initial_members` is empty.
-    /// The store gets the member's ids.
+    /// Creates an initial member, whose WAL begins with the bootstrap entries, or a joining one if `initial_members` is
+    /// empty. The store gets the member's ids.
     pub(super) fn new(id: u64, initial_members: &[u64], plan: &RunParams) -> Self {
         let files = Self::without_wal(MemoryEngine::default());
         let mut log = files.create_wal(id, plan);
@@ -112,7 +112,7 @@ impl MemberFiles {
         files
     }
 
-    /// Creates a founding member with the records of another cluster's store. Its WAL begins after them.
+    /// Creates an initial member with the records of another cluster's store. Its WAL begins after them.
     pub(super) fn restored(id: u64, initial_members: &[u64], records: MemoryEngine, plan: &RunParams) -> Self {
         let files = Self::without_wal(records);
         let (store, mut writer, applied) =
@@ -338,7 +338,7 @@ impl SimMember {
     }
 }
 
-/// A founding member's entry in the member list.
+/// An initial member's entry in the member list.
 pub(super) fn listed(id: u64) -> Listed {
     Listed::unstarted(MemberId(id), peer_urls(id), false)
 }

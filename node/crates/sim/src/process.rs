@@ -54,7 +54,7 @@ const FEED_BYTES_MAX: usize = 2_000;
 /// More than clients here ever leave unread.
 const CLIENT_BYTES_MAX: usize = 1 << 20;
 const PROGRESS_INTERVAL_MS: u64 = 1_500;
-/// How often a member must be told of its removal before it accepts that, as in the peer message handler.
+/// How often a member must be notified of its removal before it accepts that, as in the peer message handler.
 const REMOVALS_TOLD_MAX: u64 = 40;
 
 /// The parts that a start recovered.
@@ -367,7 +367,7 @@ impl Process {
         self.round.driver().status()
     }
 
-    /// The term in which this member believes to lead.
+    /// The term in which this member considers itself the leader.
     pub(super) fn leader_term(&self) -> Option<Term> {
         let status = self.handle.status();
         status.is_leader.then_some(status.term)

@@ -44,7 +44,7 @@ pub(super) struct Sites {
     pub(super) trace: String,
 }
 
-/// A Raft log, from a founding, a restore or a forced start on.
+/// A Raft log, from a bootstrap, a restore or a forced start on.
 struct Log {
     seats: Vec<Seat>,
     history: History,

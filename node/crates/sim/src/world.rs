@@ -1,7 +1,7 @@
 //! The world: members, network, clients and faults on one timeline.
 //!
 //! It is a queue of [`SimEvent`]s, each due at some microsecond, in an order that the seed determines. After each one,
-//! every thread with pending work is scheduled a moment later, and the checker verifies what has changed. Nothing
+//! every thread with pending work is scheduled shortly afterwards, and the checker verifies what has changed. Nothing
 //! blocks or runs concurrently.
 
 mod convergence;

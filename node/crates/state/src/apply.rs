@@ -368,7 +368,7 @@ impl Applier {
         match entry.kind {
             EntryKind::Normal if entry.data.is_empty() => return Ok(Ok(Reply::Empty)),
             EntryKind::Normal => {}
-            // Raft must be told of every ConfChange, even a refused one.
+            // Raft must be notified of every ConfChange, even a refused one.
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => self.reconfiguration = Some(Reconfiguration::None),
         }
         let (index, entry_bytes) = (entry.index, entry.data.len());

@@ -1,4 +1,4 @@
-//! Tells whether two stores were made from the same Raft log, after that log and the MVCC history are compacted.
+//! Determines whether two stores were made from the same Raft log, after that log and the MVCC history are compacted.
 //!
 //! A majority that is rolled back commits other entries at used indexes, often in a used term. Raft takes those for
 //! equal. Such a fork begins with an election. So a store keeps samples of the entries around each change of the term.
@@ -74,7 +74,7 @@ impl LogFingerprint {
         if previous.term != sample.term && self.samples.last().is_none_or(|newest| newest.index < previous.index) {
             self.samples.push(previous);
         }
-        // Each founder encodes the first membership changes itself.
+        // Each initial member encodes the first membership changes itself.
         let crc32c = (entry.kind == EntryKind::Normal).then(|| crc32c::crc32c(&entry.data));
         self.samples.push(Sample { crc32c, ..sample });
         self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));

@@ -390,7 +390,7 @@ impl WatchFeed {
         self.queue.inbox.push(WatchMessage::Changes(committed, bytes, Stopwatch::start()));
     }
 
-    /// Tells the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
+    /// Notifies the watch thread that another store has replaced the one in use. Watchers catch up from the new store.
     pub fn replace_store(&mut self, store: Store) {
         let (revision, compacted) = (store.revision(), store.compacted());
         store.retain_history(compacted);

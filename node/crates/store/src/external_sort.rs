@@ -61,7 +61,7 @@ const PLAIN_FREE_BYTES_MIN: u64 = 1 << 30;
 const CACHED_SAVING_DIVISOR: usize = 2;
 /// A larger file is written to the disk and read back, so an eighth pays.
 const UNCACHED_SAVING_DIVISOR: usize = 8;
-/// The prefix of the temporary file's name, which exists only for a moment.
+/// The prefix of the temporary file's name, which exists only briefly.
 pub const FILE_PREFIX: &str = "sorting.";
 
 /// Takes records in any order. No two records may have the same key.

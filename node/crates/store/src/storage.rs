@@ -258,8 +258,8 @@ impl Storage {
         self.fjall().is_some_and(|engine| engine.backlog().l0_runs >= backpressure::L0_RUNS_MANY)
     }
 
-    /// Rewrites all tables without their obsolete records. Reads and writes go on. A census before it tells the space
-    /// that it needs.
+    /// Rewrites all tables without their obsolete records. Reads and writes go on. A census before it measures the
+    /// space that it needs.
     pub(crate) fn rewrite(&self) -> Result<(), StorageError> {
         self.persist()?;
         dispatch!(Engine, &self.0, |engine| engine.rewrite())

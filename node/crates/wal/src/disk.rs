@@ -47,7 +47,7 @@ pub trait DiskFile: Send + Sync {
     fn overwrite_lazily(&self, bytes: &[u8]) -> io::Result<()> {
         self.write_at(bytes, 0)
     }
-    /// A number that tells this file from its copies, as far as the file system can.
+    /// A number that distinguishes this file from its copies, as far as the file system can.
     fn id(&self) -> u64 {
         0
     }

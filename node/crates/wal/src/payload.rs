@@ -70,7 +70,7 @@ impl SnapshotMark {
 pub struct Metadata {
     pub node_id: u64,
     pub cluster_id: u64,
-    /// A random id of the data directory. It tells a member that lost its directory from its former self. 0 in a WAL
-    /// without one, such as etcd's.
+    /// A random id of the data directory. It distinguishes a member that lost its directory from its former self. 0 in
+    /// a WAL without one, such as etcd's.
     pub data_dir: u64,
 }

@@ -11,7 +11,7 @@
 //!
 //! Invariants: one crc chain runs through all records of all segments. Only zeros follow the last record. A segment
 //! gets its name after its header is synced. An append that follows a sync begins with a crc record, so that recovery
-//! can tell which records were durable (see `torn_write`).
+//! can determine which records were durable (see `torn_write`).
 //!
 //! The scanner buffers a window of the file, never all of it. It checks framing and crc, and `recovery` checks the
 //! content.

@@ -5,7 +5,8 @@
 //! once for each segment. So it may lag, which is harmless: it is never ahead of the durable records.
 //!
 //! ```text
-//! node, cluster, data directory | sequence, first index, file id | term | last write, end | CRC-32C u32     u64, little-endian
+//! node, cluster, data directory | sequence, first index, file id | term | last write, end | CRC-32C u32     u64,
+//! little-endian
 //! ```
 //!
 //! etcd and earlier releases ignore the file. It counts for nothing if it names another WAL, or if the WAL has reached

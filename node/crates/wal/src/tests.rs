@@ -658,7 +658,7 @@ impl Script {
             "flip" => bytes[offset] ^= 0xff,
             "zero" => bytes[offset..].fill(0),
             "truncate" => bytes.truncate(offset),
-            other => return Err(format!("no damage {other}").into()),
+            other => return Err(format!("unknown corruption {other}").into()),
         }
         args.reject_next()?;
         self.disk.replace(&name, bytes);

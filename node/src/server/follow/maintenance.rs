@@ -64,7 +64,7 @@ impl Maintenance {
             hashes: found,
             may_hash: Arc::clone(&may_hash),
         };
-        let thread = thread::Builder::new().name("follow-upkeep".into()).spawn(move || maintenance.run())?;
+        let thread = thread::Builder::new().name("follow-compact".into()).spawn(move || maintenance.run())?;
         Ok(Self { stop, hashes, may_hash, thread })
     }
 
@@ -105,7 +105,7 @@ impl MaintenanceThread {
                 undecided = if found.is_none() { undecided + 1 } else { 0 };
                 pause = match found {
                     Some(Hashes::Agree) => HASH_INTERVAL_MIN.max(HASH_TIME_DIVISOR * begun.elapsed()),
-                    // The first failure may be that of a busy moment.
+                    // The first failure may be caused by a brief overload.
                     Some(Hashes::Unavailable) if has_failed => {
                         HASH_INTERVAL_MIN.max(HASH_RETRY_DIVISOR * begun.elapsed())
                     }

@@ -43,7 +43,7 @@ const ENTRIES_BYTES_MAX: u64 = 2 * OLD_ENTRIES_BYTES_MAX;
 /// How long etcd's WAL may lack the last entry of its database. etcd logs an entry and applies it in parallel.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The comparisons in a row that must differ while etcd runs. Up to 3.5.2, its index may be ahead of its data for a
-/// moment.
+/// short time.
 const DIFFERENCES_MAX: u32 = 3;
 
 pub(super) struct Replica {

@@ -1,4 +1,5 @@
-//! Tells the operator how following goes: in the log, in a file, and to systemd. A follower has no port to answer on.
+//! Reports to the operator how following goes: in the log, in a file, and to systemd. A follower has no port to answer
+//! on.
 
 use std::fs;
 use std::path::{Path, PathBuf};

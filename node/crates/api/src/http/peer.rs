@@ -31,7 +31,7 @@ pub(super) fn routes() -> Router<Arc<Node>> {
     reads.route(REPLACE, post(replace)).route(FORCED, post(forced))
 }
 
-/// Answers a caller of any cluster, since it may ask to tell histories apart.
+/// Answers a caller of any cluster, since it may ask to distinguish histories.
 async fn state(State(node): State<Arc<Node>>) -> Response<Body> {
     typed(JSON, crate::service::monitor::own_state::confirmed(&node).await.to_json())
 }

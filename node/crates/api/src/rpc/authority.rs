@@ -142,7 +142,7 @@ fn in_string(text: Text, left: usize) -> HeaderBlock {
 mod tests {
     use super::*;
 
-    /// `block` after it was read in pieces of `step` bytes.
+    /// `block` after it was read in chunks of `step` bytes.
     fn passed(flags: u8, block: &[u8], step: usize) -> Vec<u8> {
         let mut block = block.to_vec();
         let mut state = HeaderBlock::begin(flags);
@@ -183,9 +183,9 @@ mod tests {
         for (sent, expected) in cases {
             let (sent, expected) = (block(&sent), block(&expected));
             for step in [1, 2, 3, 7, sent.len()] {
-                assert_eq!(passed(0, &sent, step), expected, "in pieces of {step}");
+                assert_eq!(passed(0, &sent, step), expected, "in chunks of {step}");
                 let (sent, expected) = ([&[0x41; 5], &sent[..]].concat(), [&[0x41; 5], &expected[..]].concat());
-                assert_eq!(passed(PRIORITY, &sent, step), expected, "behind a priority, in pieces of {step}");
+                assert_eq!(passed(PRIORITY, &sent, step), expected, "behind a priority, in chunks of {step}");
             }
         }
     }

@@ -74,7 +74,7 @@ pub(super) async fn establish(
     None
 }
 
-/// Tells peers from HTTP clients by the preface. `None` if it does not arrive in time.
+/// Distinguishes peers from HTTP clients by the preface. `None` if it does not arrive in time.
 async fn establish_plain(socket: TcpStream, role: ListenerRole) -> Option<Established> {
     let prefix = match role {
         ListenerRole::Peer => &MAGIC,
@@ -132,8 +132,8 @@ async fn establish_tls(socket: TcpStream, credentials: &TlsCredentials, client: 
             Some(Established::StateRequest(HttpSocket::Secure(Box::new(stream))))
         }
         Ok(Ok(mut stream)) => {
-            // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to tell PRI from
-            // POST.
+            // Not every HTTP/2 client uses ALPN, so it decides only if the first record is too short to distinguish PRI
+            // from POST.
             let is_announced = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             let first = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.fill_buf()).await.ok()?.ok()?;
             let has_preface = first.iter().zip(PREFACE).all(|(a, b)| a == b) && (first.len() > 1 || is_announced);

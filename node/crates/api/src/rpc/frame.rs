@@ -105,7 +105,7 @@ impl<B: Body<Data = Bytes, Error = RpcError> + Unpin> MessageDecoder<B> {
         }
     }
 
-    /// Receives another piece of the body; false at its end.
+    /// Receives another chunk of the body; false at its end.
     async fn receive(&mut self) -> Result<bool, RpcError> {
         loop {
             match poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {

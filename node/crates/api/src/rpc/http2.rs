@@ -1,7 +1,7 @@
 //! Serves an HTTP/2 connection with the h2 crate.
 //!
 //! A call is first polled on the connection's task. It gets a task of its own only if it has to wait, or if its
-//! response has several pieces.
+//! response has several chunks.
 
 use std::future::poll_fn;
 use std::io;
@@ -97,7 +97,7 @@ async fn accept_all(
         let mut exchange = Exchange { stage: Stage::Head(response, sender), call };
         // A new task is always polled, and so replaces the waker.
         if let Poll::Pending | Poll::Ready(Ok(false)) = exchange.poll_head(&mut Context::from_waker(Waker::noop())) {
-            // An error means that the stream or the connection is gone, and then nobody can be told.
+            // An error means that the stream or the connection is gone, and then nobody can be notified.
             tokio::spawn(poll_fn(move |cx| exchange.poll(cx)));
         }
     }
@@ -112,7 +112,7 @@ struct Exchange {
 
 enum Stage {
     Head(ResponseFuture, SendResponse<Data>),
-    /// `next` is a piece that waits for flow control.
+    /// `next` is a chunk that waits for flow control.
     Body {
         body: ReplyBody,
         stream: SendStream<Data>,
@@ -150,13 +150,13 @@ impl Exchange {
                     break;
                 }
             }
-            // An idle stream must hold nothing of the connection's window. h2 asks for the rest of a piece by itself.
+            // An idle stream must hold nothing of the connection's window. h2 asks for the rest of a chunk by itself.
             stream.reserve_capacity(usize::from(next.is_some()));
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Sends the headers, and with them a body of one piece. Returns true if that was the whole response.
+    /// Sends the headers, and with them a body of one chunk. Returns true if that was the whole response.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, h2::Error>> {
         let Stage::Head(response, sender) = &mut self.stage else { return Poll::Ready(Ok(false)) };
         let (mut head, body) = ready!(response.as_mut().poll(cx)).into_parts();
@@ -178,7 +178,7 @@ impl Exchange {
     }
 }
 
-/// A piece of a response in h2's queue. One that did not wait for flow control keeps its call counted until it is sent.
+/// A chunk of a response in h2's queue. One that did not wait for flow control keeps its call counted until it is sent.
 struct Data {
     chunk: BodyChunk,
     _call: Option<OpenCall>,

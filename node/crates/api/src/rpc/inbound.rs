@@ -296,7 +296,7 @@ mod tests {
         (frames, streams)
     }
 
-    /// Rewrites `sent`, read in pieces of `step` bytes.
+    /// Rewrites `sent`, read in chunks of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
         let (mut frames, mut headers) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched);
         let mut left = Vec::new();

@@ -299,7 +299,7 @@ async fn run_queued_tasks() {
     }
 }
 
-/// Tells streams that require a leader when there has been none for [`LEADERLESS_CHECKS_MAX`] election timeouts.
+/// Notifies streams that require a leader when there has been none for [`LEADERLESS_CHECKS_MAX`] election timeouts.
 async fn watch_leader(api: Arc<ApiContext>, leaderless: watch::Sender<bool>) {
     let mut checks = tokio::time::interval(api.options.election_timeout);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -20,7 +20,7 @@ use super::pending_connections::PendingConnections;
 /// Connections that may wait to be accepted: a thousand clients that start at once are not turned away.
 const BACKLOG: u32 = 1024;
 /// Attempts to bind a port that is in use, and the pause between them: a second in all. An exiting process holds its
-/// ports for a moment, and its replacement may start sooner.
+/// ports briefly, and its replacement may start sooner.
 const BIND_ATTEMPTS_MAX: usize = 101;
 const BIND_PAUSE: Duration = Duration::from_millis(10);
 
@@ -33,7 +33,7 @@ pub struct BoundListeners {
 }
 
 impl BoundListeners {
-    /// Lets the client URLs tell this state from now on. [`super::serve`] does that otherwise.
+    /// Lets the client URLs report this state from now on. [`super::serve`] does that otherwise.
     ///
     /// # Errors
     /// If the OS can't start a thread.

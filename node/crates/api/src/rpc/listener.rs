@@ -19,7 +19,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The kind of caller that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ListenerRole {
-    /// gRPC and HTTP endpoints on one port, told apart by the protocol.
+    /// gRPC and HTTP endpoints on one port, distinguished by the protocol.
     Client,
     /// Only gRPC, when the HTTP endpoints have their own port.
     Grpc,
@@ -97,7 +97,7 @@ impl Listener {
             }
             Self::Unix(listener, _) => {
                 let socket = OwnedFd::from(listener.accept().await?.0.into_std()?);
-                // Unix socket clients have no address. The descriptor number serves as a port to tell them apart.
+                // Unix socket clients have no address. The descriptor number serves as a port to distinguish them.
                 let number = u16::try_from(socket.as_raw_fd()).unwrap_or(u16::MAX);
                 Ok((socket.into(), SocketAddr::from(([0, 0, 0, 0], number))))
             }

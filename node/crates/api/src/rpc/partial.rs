@@ -164,14 +164,14 @@ fn timeout_for(length: Option<usize>) -> Duration {
     MESSAGE_TIMEOUT + Duration::from_secs((length.unwrap_or(0) / SLOW_LINK_BYTES_PER_SECOND) as u64)
 }
 
-/// The deadline and eviction signal for the next piece of a request.
+/// The deadline and eviction signal for the next chunk of a request.
 pub(super) struct ReceiveDeadline {
     deadline: Instant,
     must_abort: Option<Arc<Notify>>,
 }
 
 impl ReceiveDeadline {
-    /// Waits for the next piece.
+    /// Waits for the next chunk.
     pub(super) async fn wait<T>(self, chunk: impl Future<Output = T>) -> Result<T, RpcError> {
         let must_abort = async {
             match &self.must_abort {

@@ -1,8 +1,8 @@
 //! Holds the connections of clients until the member serves them, and meanwhile answers each [`state_request`].
 //!
 //! As in etcd, a client hears nothing until the member has caught up. Before that, the member may not even know that
-//! auth is enabled. A held connection is only peeked at, so its client can't tell the lobby from the listen backlog. It
-//! takes a slot of the clients, and the oldest is evicted when none is free.
+//! auth is enabled. A held connection is only peeked at, so its client can't distinguish this from the listen backlog.
+//! It takes a slot of the clients, and the oldest is evicted when none is free.
 
 use std::future::ready;
 use std::io;
@@ -34,16 +34,16 @@ use crate::service::monitor::own_state;
 /// Pause after a failed accept, which nearly always means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A handle to the lobby's thread. Dropping it closes the held connections.
+/// A handle to the thread that holds the pending connections. Dropping it closes the held connections.
 pub(super) struct PendingConnections {
-    /// The slots of all client connections, also after the lobby has closed.
+    /// The slots of all client connections, also after the pending ones are released.
     pub(super) slots: ConnectionSlots,
     node: Arc<OnceLock<Arc<Node>>>,
     closing: watch::Sender<bool>,
     thread: Option<JoinHandle<Vec<AcceptedSocket>>>,
 }
 
-/// The state of the lobby's thread.
+/// The state of the thread that holds the pending connections.
 struct Reception {
     published: SharedMemberState,
     /// Set once the member takes part in Raft.
@@ -73,11 +73,11 @@ impl PendingConnections {
             let held = arrivals.map(|accepted| reception.hold(accepted)).buffer_unordered(usize::MAX);
             runtime.block_on(held.filter_map(ready).collect::<Vec<_>>())
         };
-        let thread = Some(std::thread::Builder::new().name("lobby".into()).spawn(run)?);
+        let thread = Some(std::thread::Builder::new().name("pending-conns".into()).spawn(run)?);
         Ok(Self { slots, node, closing, thread })
     }
 
-    /// Tells the present figures of this node from now on.
+    /// Reports the current figures of this node from now on.
     pub(super) fn follow(&self, node: &Arc<Node>) {
         self.node.get_or_init(|| Arc::clone(node));
     }
@@ -98,7 +98,7 @@ impl Drop for PendingConnections {
 }
 
 impl Reception {
-    /// Returns the connection when the lobby closes, unless it has ended before.
+    /// Returns the connection when the pending connections are released, unless it has ended before.
     async fn hold(&self, AcceptedSocket { socket, address, endpoint, slot }: AcceptedSocket) -> Option<AcceptedSocket> {
         let (socket, mut evicted) = (TcpStream::from_std(socket).ok()?, slot.idle());
         let asks_for_state = async {

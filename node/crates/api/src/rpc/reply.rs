@@ -37,7 +37,7 @@ pub(super) type ResponseFuture = BoxFuture<'static, Response<ReplyBody>>;
 
 /// The response body of one request, for gRPC or HTTP.
 pub(crate) enum ReplyBody {
-    /// The one message of a unary call, perhaps in several pieces, then the trailers of success.
+    /// The one message of a unary call, perhaps in several chunks, then the trailers of success.
     Unary { first: Option<BodyChunk>, rest: std::vec::IntoIter<Bytes> },
     /// Messages or parts of them as they come; the first error, or the end, becomes the trailers.
     Stream(BoxStream<'static, Result<BodyChunk, Status>>),
@@ -112,7 +112,7 @@ impl AsRef<[u8]> for TrackedBytes {
     }
 }
 
-/// A small piece of a stream, which shares its reservation with others.
+/// A small chunk of a stream, which shares its reservation with others.
 struct SmallChunk(TrackedBytes);
 
 impl AsRef<[u8]> for SmallChunk {
@@ -274,7 +274,7 @@ impl Body for OpenReply {
     }
 }
 
-/// Bytes to write: a piece of a message, a header with a message or its first piece, or several messages that share
+/// Bytes to write: a chunk of a message, a header with a message or its first chunk, or several messages that share
 /// parts with other streams.
 pub(crate) enum BodyChunk {
     Whole(Bytes),
@@ -333,7 +333,7 @@ impl StreamAccount {
         Bytes::from_owner(SmallChunk(TrackedBytes { bytes, client: Arc::clone(&self.client) }))
     }
 
-    /// Splits bytes into pieces, which show a slow client's progress.
+    /// Splits bytes into chunks, which show a slow client's progress.
     fn in_chunks(&self, bytes: Bytes) -> impl Iterator<Item = Bytes> {
         split_chunks(bytes).map(|slice| always_tracked(slice, &self.client))
     }

@@ -66,8 +66,8 @@ impl CountedBody {
 }
 
 impl Drop for CountedBody {
-    /// Drains the body for a moment. Some clients end their request only after the response, and h2 closes a connection
-    /// once it has reset a thousand such streams. Drained bytes count as consumed.
+    /// Drains the body for a short time. Some clients end their request only after the response, and h2 closes a
+    /// connection once it has reset a thousand such streams. Drained bytes count as consumed.
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
         let (Some(permit), Ok(runtime)) = (self.client.try_drain(), Handle::try_current()) else { return };

@@ -1,8 +1,8 @@
 //! The one request that a client URL answers at any time and without a login: that for the member's state.
 //!
-//! It is recognized before anything is read from the connection, so that [`super::pending_connections`] can leave all others
-//! untouched. With TLS it has an ALPN protocol of its own, and the handshake checks the client certificate as usual.
-//! Without TLS it is a GET in HTTP/1.0. No browser sends either, so no web page can read the answer.
+//! It is recognized before anything is read from the connection, so that [`super::pending_connections`] can leave all
+//! others untouched. With TLS it has an ALPN protocol of its own, and the handshake checks the client certificate as
+//! usual. Without TLS it is a GET in HTTP/1.0. No browser sends either, so no web page can read the answer.
 
 use std::convert::Infallible;
 use std::future::ready;

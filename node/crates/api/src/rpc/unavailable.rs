@@ -34,8 +34,8 @@ const WAITING: &str = "the member waits, and has no leader: see its log, or `kuo
 
 impl BoundListeners {
     /// Runs `work`. Meanwhile the peer URLs answer [`member_state::ROUTE`] with `state`. Each other HTTP request gets
-    /// the status 503 and the answer of `startup_responder`. Raft connections are recorded there, and closed. The metrics
-    /// URLs answer 503 too, so that a probe fails without its timeout.
+    /// the status 503 and the answer of `startup_responder`. Raft connections are recorded there, and closed. The
+    /// metrics URLs answer 503 too, so that a probe fails without its timeout.
     ///
     /// # Errors
     /// If the OS can't start a thread.

@@ -44,7 +44,7 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The keys of a transaction that are kept, and the bytes of each. With these, a sample takes at most about 3 KiB.
 const KEYS_MAX: usize = 8;
 const KEY_BYTES_MAX: usize = 128;
-/// A ranking takes some milliseconds. A member has room for the queries of seven.
+/// A ranking takes some milliseconds. A member has capacity for the queries of seven.
 const QUERIES_MAX: usize = 4;
 const RANKINGS_MAX: usize = 7 * QUERIES_MAX;
 /// Nested transactions are left out once this many operations are collected.
@@ -231,7 +231,7 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
 }
 
 impl Activity {
-    /// It may be too low for a moment, while a reservoir ends.
+    /// It may be too low briefly, while a reservoir ends.
     fn total_calls(&self) -> u64 {
         self.earlier_calls.load(Ordering::Relaxed) + self.calls.load(Ordering::Relaxed)
     }

@@ -36,7 +36,7 @@ const SHARING_ROUND: Duration = Duration::from_secs(1);
 /// The wait for the first round.
 const SHARING_POLL: Duration = Duration::from_millis(250);
 
-/// Tells this member how far the others are with the tail and their backups, until the node stops.
+/// Keeps this member informed of how far the others are with the tail and their backups, until the node stops.
 pub(crate) async fn share_progress(node: Arc<Node>) {
     let (handle, own_id) = (&node.backups.handle, node.header_fields.member_id.0);
     loop {

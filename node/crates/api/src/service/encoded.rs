@@ -14,8 +14,8 @@ use prost::Message;
 pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
 /// The longest message that grpc-go sends, and so etcd.
 pub(super) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
-/// Large messages are sent in pieces of this size. h2 asks for the next piece before the client has read the last, and
-/// pieces show how far the client has read.
+/// Large messages are sent in chunks of this size. h2 asks for the next chunk before the client has read the last, and
+/// chunks show how far the client has read.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 pub(crate) struct EncodedResponse {
@@ -64,7 +64,7 @@ impl EncodedResponse {
             for chunk in std::iter::once(&mut first).chain(&mut rest) {
                 *chunk = reservation.split(chunk.len()).attach(std::mem::take(chunk));
             }
-            // Slices show a slow client's progress. A piece's reservation is held until its last slice is sent.
+            // Slices show a slow client's progress. A chunk's reservation is held until its last slice is sent.
             let mut chunks = std::iter::once(first).chain(rest).flat_map(split_chunks);
             (first, rest) = (chunks.next().unwrap_or_default(), chunks.collect());
         }

@@ -121,7 +121,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         Refusal::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
         Refusal::BudgetExhausted => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
-        // The write is known not to be applied. etcd cannot tell that.
+        // The write is known not to be applied. etcd cannot know that.
         Refusal::LeaderChanged => {
             (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure")
         }

@@ -67,8 +67,8 @@ pub(crate) async fn revoke(
     }
 }
 
-/// The TTL that peers report for a lease that has expired but is not revoked yet. The client is told only after the
-/// keys are deleted, because it could not create them again before that.
+/// The TTL that peers report for a lease that has expired but is not revoked yet. The client learns of it only after
+/// the keys are deleted, because it could not create them again before that.
 pub(crate) const TTL_EXPIRED: i64 = -1;
 
 /// Renews leases behind one read barrier. Returns their TTLs in order: 0 for an unknown lease, [`TTL_EXPIRED`] for one

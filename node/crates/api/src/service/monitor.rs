@@ -168,11 +168,10 @@ fn cluster_alarm(alarm: &AlarmMember) -> ClusterAlarm {
 
 fn policies(node: &Node) -> Vec<PolicyStatus> {
     let plugins = node.plugins.list();
-    let standings = node.loaded_plugins.statuses(&plugins);
+    let statuses = node.loaded_plugins.statuses(&plugins);
     let policy = |(name, revision): (&str, &PluginRevision)| {
-        let membership =
-            standings.iter().find(|membership| membership.name == name && membership.revision == revision.number);
-        let kinds = membership.map(|membership| membership.kinds.clone()).unwrap_or_default();
+        let status = statuses.iter().find(|status| status.name == name && status.revision == revision.number);
+        let kinds = status.map(|status| status.kinds.clone()).unwrap_or_default();
         let has_previous = plugins.iter().any(|plugin| plugin.name == name && plugin.previous.is_some());
         let has_receivers = revision.outside.as_ref().is_some_and(|outside| !outside.http.is_empty());
         let are_notices_paused = has_receivers && node.plugins.are_notices_paused(name);

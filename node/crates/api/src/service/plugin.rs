@@ -53,8 +53,8 @@ pub(crate) async fn list(
         authorization::confirm_root(&node, &caller).await?;
     }
     let plugins = node.plugins.list();
-    let standings = node.loaded_plugins.statuses(&plugins);
-    let standings = plugin_health::add_failures(&node, standings).await;
+    let statuses = node.loaded_plugins.statuses(&plugins);
+    let statuses = plugin_health::add_failures(&node, statuses).await;
     let decision = node.plugins.quota().decision();
     let facts = Some(PolicyFacts {
         feature_level: node.members.level().0,
@@ -66,7 +66,7 @@ pub(crate) async fn list(
         replaced_policies: history_hold::holders(&node.job_context()),
         has_backup_tail: Some(node.backups.handle.tail.is_enabled()),
     });
-    Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings, decision, facts })
+    Ok(PluginListResponse { policy_epoch: node.plugins.epoch().get(), plugins, standings: statuses, decision, facts })
 }
 
 /// The compaction plugin whose history is held. Empty if there is none.
@@ -85,13 +85,13 @@ pub(crate) async fn inspect(
     }
     let member = |member: Member| PluginMember { id: member.id.0, name: member.name, is_learner: member.is_learner };
     let plugin = find_plugin(&node, &request.name)?;
-    let standings = node.loaded_plugins.statuses([&plugin]);
-    let (standings, history) =
-        tokio::join!(plugin_health::add_failures(&node, standings), history::collect(&node, &request));
+    let statuses = node.loaded_plugins.statuses([&plugin]);
+    let (statuses, history) =
+        tokio::join!(plugin_health::add_failures(&node, statuses), history::collect(&node, &request));
     Ok(PluginInspectResponse {
         history,
         policy_epoch: node.plugins.epoch().get(),
-        standings,
+        standings: statuses,
         plugin: Some(plugin),
         members: node.members.list().into_iter().map(member).collect(),
         member_id: node.header_fields.member_id.0,

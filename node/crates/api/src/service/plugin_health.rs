@@ -24,54 +24,54 @@ pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
     handlers.register(PeerMethod::BackupHealth, |node, request| Box::pin(health_local(node, request)));
 }
 
-pub(super) async fn add_failures(node: &Arc<Node>, mut standings: Vec<PluginStanding>) -> Vec<PluginStanding> {
+pub(super) async fn add_failures(node: &Arc<Node>, mut statuses: Vec<PluginStanding>) -> Vec<PluginStanding> {
     let table = node.loaded_plugins.table();
     let deciders = [PolicyKind::BackupTarget, PolicyKind::BackupSchedule].map(|kind| table.decider(kind));
-    let decides = |standing: &PluginStanding| {
-        deciders.iter().flatten().any(|plugin| plugin.name == standing.name && plugin.revision == standing.revision)
+    let decides = |status: &PluginStanding| {
+        deciders.iter().flatten().any(|plugin| plugin.name == status.name && plugin.revision == status.revision)
     };
     if PolicyKind::ALL.into_iter().all(|kind| table.of(kind).is_empty()) {
-        return standings;
+        return statuses;
     }
     let answers = ask_members(node).await;
-    for standing in &mut standings {
-        if decides(standing) {
-            standing.backup_failures = failures(&answers, &standing.name);
-            standing.backup_loss = answers.iter().map(|health| health.loss.clone()).max().unwrap_or_default();
+    for status in &mut statuses {
+        if decides(status) {
+            status.backup_failures = failures(&answers, &status.name);
+            status.backup_loss = answers.iter().map(|health| health.loss.clone()).max().unwrap_or_default();
         }
-        merge(standing, &answers);
+        merge(status, &answers);
     }
-    standings
+    statuses
 }
 
 /// A sentence on why the enforced quota plugin fails. Empty if it does not.
 pub(super) async fn quota_failure(node: &Arc<Node>) -> String {
     let Some(decider) = node.loaded_plugins.table().decider(PolicyKind::Quota).cloned() else { return String::new() };
-    let mut standing =
+    let mut status =
         PluginStanding { name: decider.name.clone(), revision: decider.revision, ..PluginStanding::default() };
-    merge(&mut standing, &ask_members(node).await);
+    merge(&mut status, &ask_members(node).await);
     let kinds = [PolicyKind::Quota.as_str(), PREPARATION];
     let failure =
-        standing.call_failures.iter().find(|failure| failure.is_ongoing && kinds.contains(&failure.kind.as_str()));
+        status.call_failures.iter().find(|failure| failure.is_ongoing && kinds.contains(&failure.kind.as_str()));
     failure
         .map(|failure| format!("{} fails, so its last decision stays: {}", decider.name, failure.text))
         .unwrap_or_default()
 }
 
 /// The answers include that of this member.
-fn merge(standing: &mut PluginStanding, answers: &[BackupHealthResponse]) {
+fn merge(status: &mut PluginStanding, answers: &[BackupHealthResponse]) {
     let all = answers.iter().flat_map(|health| &health.standings);
-    let same = Vec::from_iter(all.filter(|other| other.name == standing.name && other.revision == standing.revision));
-    standing.call_failures = same.iter().flat_map(|other| other.call_failures.clone()).collect();
-    standing.call_failures.sort_by_key(|failure| Reverse((failure.is_ongoing, failure.last_ms)));
-    standing.notices = same.iter().flat_map(|other| other.notices.clone()).collect();
-    standing
+    let same = Vec::from_iter(all.filter(|other| other.name == status.name && other.revision == status.revision));
+    status.call_failures = same.iter().flat_map(|other| other.call_failures.clone()).collect();
+    status.call_failures.sort_by_key(|failure| Reverse((failure.is_ongoing, failure.last_ms)));
+    status.notices = same.iter().flat_map(|other| other.notices.clone()).collect();
+    status
         .notices
         .sort_by_key(|raised| (raised.kind.clone(), Reverse((raised.newest_backup_ms, raised.notices.len()))));
-    standing.notices.dedup_by(|one, other| one.kind == other.kind);
+    status.notices.dedup_by(|one, other| one.kind == other.kind);
     for warning in same.iter().flat_map(|other| &other.warnings) {
-        if !standing.warnings.contains(warning) {
-            standing.warnings.push(warning.clone());
+        if !status.warnings.contains(warning) {
+            status.warnings.push(warning.clone());
         }
     }
 }
@@ -82,7 +82,7 @@ pub(super) async fn ask_members(node: &Arc<Node>) -> Vec<BackupHealthResponse> {
     for member in node.members.list() {
         calls.push(async move {
             let mut health = ask_member(node, member.id, &BackupHealthRequest::default()).await?;
-            for failure in health.standings.iter_mut().flat_map(|standing| &mut standing.call_failures) {
+            for failure in health.standings.iter_mut().flat_map(|status| &mut status.call_failures) {
                 (failure.member_id, failure.member_name) = (member.id.0, member.name.clone());
             }
             if let Some(failure) = &mut health.failure {
@@ -116,13 +116,12 @@ fn failures(answers: &[BackupHealthResponse], plugin: &str) -> Vec<PluginBackupF
 }
 
 async fn health_local(node: &Node, request: &BackupHealthRequest) -> Result<BackupHealthResponse> {
-    let mut standings = node.loaded_plugins.statuses(&node.plugins.list());
-    standings.retain(|standing| {
-        !standing.call_failures.is_empty() || !standing.warnings.is_empty() || !standing.notices.is_empty()
-    });
+    let mut statuses = node.loaded_plugins.statuses(&node.plugins.list());
+    statuses
+        .retain(|status| !status.call_failures.is_empty() || !status.warnings.is_empty() || !status.notices.is_empty());
     let work = Some(node.backups.handle.work(node.header_fields.member_id.0));
     let history = (request.history_ms > 0).then(|| own_history(node, request));
-    Ok(BackupHealthResponse { standings, work, history, ..node.backups.handle.health() })
+    Ok(BackupHealthResponse { standings: statuses, work, history, ..node.backups.handle.health() })
 }
 
 fn own_history(node: &Node, request: &BackupHealthRequest) -> PluginHistory {

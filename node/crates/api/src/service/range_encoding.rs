@@ -1,7 +1,7 @@
 //! Encodes a RangeResponse while the range is read. Each KV pair is copied once, from the store into the send buffer.
 //!
 //! Fields are written in the order of their numbers, as other encoders do: header, kvs, more, count. A large response
-//! is a list of pieces, so growing it copies nothing.
+//! is a list of chunks, so growing it copies nothing.
 
 use std::ops::ControlFlow;
 
@@ -27,9 +27,9 @@ const KV_VERSION: u32 = 4;
 const KV_VALUE: u32 = 5;
 const KV_LEASE: u32 = 6;
 
-/// The size of a piece. Larger ones gain nothing, and each piece costs an allocation.
+/// The size of a chunk. Larger ones gain nothing, and each chunk costs an allocation.
 const CHUNK_BYTES: usize = 64 << 10;
-/// KV pairs up to this total size are copied behind the header instead of becoming a separate piece.
+/// KV pairs up to this total size are copied behind the header instead of becoming a separate chunk.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 /// Spare capacity for the trailing fields, so that a single KV pair needs no second allocation.
 const END_BYTES: usize = 32;
@@ -125,7 +125,7 @@ impl RangeEncoder {
         Self { header, kvs, summary }
     }
 
-    /// Returns the first piece, the other pieces and the total length.
+    /// Returns the first chunk, the other chunks and the total length.
     pub fn chunks(self) -> (Bytes, Vec<Bytes>, usize) {
         let header_bytes = self.header.encoded_len();
         let joined_bytes = self.kvs.last.len().min(JOINED_BYTES_MAX);

@@ -1,7 +1,7 @@
 //! Maintenance.Snapshot: streams the whole store as a file that etcd's tools accept.
 //!
 //! A dedicated thread reads the store and builds the file while it is sent. That thread blocks on the client, so no I/O
-//! worker does. If the client disconnects, the thread ends at its next piece, or soon if it is still reading the store.
+//! worker does. If the client disconnects, the thread ends at its next chunk, or soon if it is still reading the store.
 //! A slow client loses its slot when others wait ([`super::stream_slots`]).
 
 use std::io::{self, Write};
@@ -229,7 +229,7 @@ impl Write for SnapshotChunker<'_> {
         Ok(taken)
     }
 
-    /// Sends the buffered bytes as a shorter piece.
+    /// Sends the buffered bytes as a shorter chunk.
     fn flush(&mut self) -> io::Result<()> {
         if self.chunk.is_empty() {
             return Ok(());

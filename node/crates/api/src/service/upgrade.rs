@@ -33,7 +33,7 @@ pub struct LocalBuild {
     pub version: &'static str,
     pub commit: &'static str,
     pub fence: Fence,
-    /// The level at which this member meant to found its cluster. 0 if it is no founder.
+    /// The level at which this member meant to bootstrap its cluster. 0 if it is not an initial member.
     pub founder_level: Level,
 }
 
@@ -71,10 +71,10 @@ pub(crate) async fn finalize(
 }
 
 /// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or
-/// if only an operator may raise it, because not all voters are founders of this build.
+/// if only an operator may raise it, because not all voters are initial members of this build.
 ///
 /// # Errors
-/// While a founder is unreachable.
+/// While an initial member is unreachable.
 pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
     let level = node.own.build.founder_level;
     if node.members.level() >= level || !node.members.removed().is_empty() {
@@ -82,7 +82,7 @@ pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
     }
     let members = ask_all(node, node.members.list(), Level(0)).await;
     let consents = |member: &UpgradeMember| match &member.build {
-        // A learner, such as a standby, may have been added before the last founder started.
+        // A learner, such as a standby, may have been added before the last initial member started.
         Some(build) if member.is_learner => build.level_max >= level.0,
         Some(build) => build.founder_level >= level.0,
         None => false,
@@ -104,8 +104,8 @@ pub(crate) async fn finish_bootstrap(node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a feature that the cluster's level does not have. A new cluster raises its level moments after it begins to
-/// serve, so a founder waits for that.
+/// Refuses a feature that the cluster's level does not have. A new cluster raises its level shortly after it begins to
+/// serve, so an initial member waits for that.
 pub(super) async fn require(node: &Node, feature: Feature) -> Result<()> {
     let raised = async {
         while node.members.level().require(feature).is_err() && node.own.build.founder_level.require(feature).is_ok() {
@@ -133,7 +133,7 @@ async fn fence_all(node: &Node, members: &[UpgradeMember], level: Level) -> Resu
     Ok(Admitter::level(level, answers.iter().map(|member| MemberId(member.id))))
 }
 
-/// Gives the members a moment to apply the level, so that a status right after finalizing shows it.
+/// Gives the members a short time to apply the level, so that a status right after finalizing shows it.
 async fn wait_until_applied(node: &Node, level: Level) {
     let applied = async {
         let lags = |member: &UpgradeMember| member.build.as_ref().is_some_and(|build| build.level < level.0);
@@ -215,7 +215,7 @@ fn target(members: &[UpgradeMember]) -> Level {
 
 /// Names each member that can't take the level, with what to do.
 fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError> {
-    let obstacle = |member: &UpgradeMember| {
+    let wait_reason = |member: &UpgradeMember| {
         let advice = match &member.build {
             Some(build) if build.level_max >= level.0 => return None,
             Some(build) => format!(
@@ -229,7 +229,7 @@ fn check_ready(members: &[UpgradeMember], level: Level) -> Result<(), LevelError
         };
         Some(format!("{} {advice}", label(member)))
     };
-    let wait_reasons: Vec<String> = members.iter().filter_map(obstacle).collect();
+    let wait_reasons: Vec<String> = members.iter().filter_map(wait_reason).collect();
     if wait_reasons.is_empty() { Ok(()) } else { Err(LevelError::NotReady(wait_reasons.join("; "))) }
 }
 

@@ -1,6 +1,6 @@
 //! Formats and parses dates and times. The calendar is the `time` crate's.
 //!
-//! Output is always in UTC, and a time after the year 9999 is written as the last moment of that year.
+//! Output is always in UTC, and a time after the year 9999 is written as the last instant of that year.
 
 use std::fmt;
 use std::time::Duration;

@@ -32,7 +32,7 @@ struct Pin {
     place: Option<DirLocation>,
 }
 
-/// An open directory, for one piece of work. It keeps its volume from being unmounted.
+/// An open directory, for one task. It keeps its volume from being unmounted.
 pub struct OpenDir {
     descriptor: OwnedFd,
     place: DirLocation,
@@ -48,7 +48,7 @@ struct DirLocation {
     has_link: bool,
 }
 
-/// Tells directories apart, for as long as they exist and their volumes stay mounted.
+/// Distinguishes directories, for as long as they exist and their volumes stay mounted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DirId {
     pub device: u64,

@@ -56,7 +56,7 @@ struct Reserve {
 pub enum Demand {
     Idle,
     Running,
-    /// The last such work ended a moment ago.
+    /// The last such work has just ended.
     Lingering,
 }
 

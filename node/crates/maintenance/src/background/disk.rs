@@ -264,7 +264,7 @@ impl Reclaimer<'_> {
         if let Some(to) = self.compaction {
             let hash = self.choose_hash(&store, to);
             let compacted = compact(parts, to, hash).or_else(|error| match error {
-                // What the compaction has removed so far may make room for the rest, even if some garbage stays.
+                // What the compaction has removed so far may free disk space for the rest, even if some garbage stays.
                 StorageError::NoSpace { .. } => {
                     defragment(parts).ok();
                     compact(parts, to, hash)
@@ -309,7 +309,7 @@ fn count_versions(store: &Store) -> u64 {
     store.key_count() + store.revision().0.abs_diff(store.physically_compacted().0)
 }
 
-/// Whether the store nears its quota, or its disk has no room for a quarter more. Garbage that no scan has seen counts
+/// Whether the store nears its quota, or its disk has no space for a quarter more. Garbage that no scan has seen counts
 /// with its upper bound, since its estimate may be far too low.
 fn is_short_of_space(store: &Store, quota_bytes: Option<u64>) -> bool {
     let allocated_bytes = store.sizes().allocated_bytes;

@@ -110,7 +110,7 @@ struct Scrubber {
     table_fault: Option<TableFault>,
     wal_fault: Option<LogError>,
     is_scrub_due: bool,
-    /// For one poll at a time, so that a stream of damaged values does not prevent it.
+    /// For one poll at a time, so that a stream of corrupt values does not prevent it.
     is_scrub_put_off: bool,
     polls_since_scrub: u32,
     polls_until_repair: u32,

@@ -1,8 +1,8 @@
 //! The space thread. Ten times a second it measures the disks of the store and of the WAL, and does what the
 //! [`planner`] decides.
 //!
-//! It polls because no file system tells when another program fills it. It is a thread of its own because `statvfs` can
-//! hang.
+//! It polls because no file system reports when another program fills it. It is a thread of its own because `statvfs`
+//! can hang.
 
 mod planner;
 

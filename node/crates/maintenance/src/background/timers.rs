@@ -208,7 +208,7 @@ impl ClockThread {
         renewals_get_through
     }
 
-    /// Tells the timeline which revision this member has now, and whether it may have got it late.
+    /// Reports to the timeline which revision this member has now, and whether it may have got it late.
     fn mark_locally(&mut self) {
         let status = self.parts.consensus.status();
         let followed_term = std::mem::replace(&mut self.followed_term, status.leader.map(|_| status.term));
@@ -255,7 +255,7 @@ impl ClockThread {
         }
     }
 
-    /// Tells `status` that the flags compact history which a plugin has kept.
+    /// Reports in `status` that the flags compact history which a plugin has kept.
     fn record_override(&self, to: Revision) {
         let TimerParts { loaded_plugins, registry, store, .. } = &self.parts;
         let decider = loaded_plugins.table().decider(PolicyKind::Compaction).map(|decider| decider.name.clone());

@@ -519,7 +519,7 @@ impl RaftDriver {
     /// accept another ConfChange, or campaign with a stale configuration.
     fn advance_applied(&mut self, applied: Index) {
         self.node.mut_store().set_applied(applied);
-        // A snapshot is installed a moment before the WAL records it.
+        // A snapshot is installed shortly before the WAL records it.
         let applied = applied.min(Index::new(self.node.raft.raft_log.persisted));
         let applied = self.reconfigurations.front().map_or(applied, |index| applied.min(*index - 1));
         if applied > self.applied() {

@@ -49,10 +49,10 @@ pub enum RaftEvent {
     PeerConnected { member: MemberId },
     /// This peer is unreachable, and the last messages to it may be lost.
     PeerUnreachable { member: MemberId },
-    /// This peer's process has exited, as far as this member can tell.
+    /// This peer's process has exited, as far as this member knows.
     PeerExited { member: MemberId },
-    /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is told once another member
-    /// leads.
+    /// Requests a leadership transfer to `to`, or to the most up-to-date voter. The waiter is notified once another
+    /// member leads.
     TransferLeader { to: Option<MemberId>, waiter: Waiter },
     /// The process stops. All waiters are refused.
     Stop,

@@ -245,7 +245,7 @@ impl RaftHandle {
         receiver.recv_timeout(timeout).map_err(|_| Refusal::Timeout)?.map(|_| ())
     }
 
-    /// Checks that this learner has caught up enough to be promoted. Only the leader can tell. Poll it on an I/O
+    /// Checks that this learner has caught up enough to be promoted. Only the leader knows that. Poll it on an I/O
     /// worker.
     ///
     /// # Errors

@@ -49,7 +49,7 @@ pub struct ReceiverOptions {
     /// Records that a compaction removes between two pauses.
     pub compaction_records_max: usize,
     pub limits: MvccLimits,
-    /// Tells the format of a new store. The store of a joining member does not know the cluster's level yet.
+    /// Determines the format of a new store. The store of a joining member does not know the cluster's level yet.
     pub fence: Fence,
 }
 

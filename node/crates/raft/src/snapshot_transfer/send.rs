@@ -59,8 +59,8 @@ impl SnapshotSender {
         Self(Arc::new(SenderInner { store, peers, shared, inbox, transfers: Mutex::default() }))
     }
 
-    /// Exports the store on a new thread, and tells the raft thread when it is ready. Does nothing during a transfer to
-    /// the same member.
+    /// Exports the store on a new thread, and notifies the raft thread when it is ready. Does nothing during a transfer
+    /// to the same member.
     pub(crate) fn prepare(&self, to: MemberId) {
         let mut transfers = self.0.transfers.lock();
         if transfers.contains_key(&to) {

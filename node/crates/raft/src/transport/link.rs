@@ -46,7 +46,7 @@ const CLAIMED_MAX: usize = 12;
 /// How long a connection to a claimed URL lasts, unless the member list confirms that URL.
 const CLAIMED_FOR: Duration = Duration::from_secs(10);
 
-/// A running link. Ends when told to by [`PeerLink::stop`].
+/// A running link. It runs until [`PeerLink::stop`].
 pub(super) struct PeerLink {
     pub(super) writer: LinkWriter,
     thread: JoinHandle<()>,

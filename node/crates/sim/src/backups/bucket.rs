@@ -32,10 +32,10 @@ pub(super) struct Object {
     pub(super) is_misdated: bool,
     /// The index before its first entry. `None` for a full backup and a marker.
     pub(super) after: Option<u64>,
-    pub(super) damage: Option<Corruption>,
-    /// Whether a member has read it while it was intact. Nobody can know of damage after that.
+    pub(super) corruption: Option<Corruption>,
+    /// Whether a member has read it while it was intact. Nobody can know of corruption after that.
     pub(super) was_read: bool,
-    /// The members that have read it twice in a row while it was damaged. A failed verification does not name the
+    /// The members that have read it twice in a row while it was corrupt. A failed verification does not name the
     /// object.
     pub(super) finders: Vec<usize>,
 }
@@ -46,11 +46,11 @@ pub(super) enum Corruption {
     Corrupt,
 }
 
-/// The damage that a reader sees.
+/// The corruption that a reader sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum View {
     Actual,
-    /// Without the damage that came after a member had read the object.
+    /// Without the corruption that came after a member had read the object.
     Knowable,
     Intact,
 }
@@ -73,7 +73,7 @@ struct BucketDownload(Bytes);
 
 impl Object {
     pub(super) fn corruption_in(&self, view: View) -> Option<Corruption> {
-        self.damage.filter(|_| view == View::Actual || view == View::Knowable && !self.was_read)
+        self.corruption.filter(|_| view == View::Actual || view == View::Knowable && !self.was_read)
     }
 
     pub(super) fn bytes_in(&self, view: View) -> Option<Bytes> {
@@ -107,7 +107,7 @@ impl Bucket {
         present.map(|object| object.listed.clone()).collect()
     }
 
-    /// The index before an object's first entry, by its base or by the format of a piece.
+    /// The index before an object's first entry, by its base or by the format of a tail segment.
     fn start_of(&self, meta: &ObjectMeta) -> Option<u64> {
         match &meta.base {
             Some(_) if meta.format.starts_with("json") => None,
@@ -164,14 +164,14 @@ impl Connection {
 
     fn store(&self, meta: ObjectMeta, bytes: Bytes, state: &mut State) -> Result<UploadReceipt, TargetError> {
         let (seat, id) = (self.host.seat, meta.id.clone());
-        if state.buckets[self.bucket].objects.get(&id).is_some_and(|known| known.damage != Some(Corruption::Lost)) {
+        if state.buckets[self.bucket].objects.get(&id).is_some_and(|known| known.corruption != Some(Corruption::Lost)) {
             return Err(TargetError::Transient { text: format!("{id} exists already"), retry_ms: 0 });
         }
-        let damage = (state.params.corrupts_objects && state.is_stormy() && state.random.permille(40))
+        let corruption = (state.params.corrupts_objects && state.is_stormy() && state.random.permille(40))
             .then(|| state.random.pick(&[Corruption::Lost, Corruption::Corrupt, Corruption::Corrupt]));
         let after = state.buckets[self.bucket].start_of(&meta);
         let ObjectMeta { base, raft_index, format, .. } = &meta;
-        state.log(format_args!("{seat:?} writes {id} {after:?}..{raft_index} on {base:?} {format} {damage:?}"));
+        state.log(format_args!("{seat:?} writes {id} {after:?}..{raft_index} on {base:?} {format} {corruption:?}"));
         if id.ends_with("-corrupt-proof") {
             state.check_called_corrupt(self.bucket, base.as_deref().unwrap_or_default());
         }
@@ -185,7 +185,7 @@ impl Connection {
             was_read: false,
             finders: Vec::new(),
             after,
-            damage,
+            corruption,
             bytes,
         };
         let receipt = UploadReceipt { bytes: object.listed.bytes, location: id.clone() };
@@ -212,7 +212,7 @@ impl Target for Connection {
             state.log(format_args!("{:?} reads {id}", self.host.seat));
             let object = state.buckets[self.bucket].objects.get_mut(id);
             let bytes = object.and_then(|object| {
-                object.was_read |= object.damage.is_none();
+                object.was_read |= object.corruption.is_none();
                 object.bytes_in(View::Actual)
             });
             bytes.ok_or_else(|| TargetError::Permanent(format!("there is no {id}")))

@@ -3,8 +3,8 @@
 //! 1. A restore gives a state that a cluster really had, at the point that was asked for. Unasked, it takes no cluster
 //!    that another has outlived. No object could have taken it further.
 //! 2. The writes that `status` or `backup now` call backed up can be restored. Without a fault the backups are never
-//!    behind, and after the storm they catch up, whatever the target has damaged.
-//! 3. A removal costs no moment that the retention promises, and touches no other cluster's objects.
+//!    behind, and after the storm they catch up, whatever the target has corrupted.
+//! 3. A removal costs no point in time that the retention promises, and touches no other cluster's objects.
 //! 4. No intact backup is called corrupt. Any other is found within [a day](super::day), and replaced.
 //! 5. After the calm, a target that the cluster has left gives no old state as the newest.
 
@@ -106,12 +106,13 @@ impl State {
     /// that, so only the daily full backup helps.
     fn has_lost_hash(&self) -> bool {
         let objects = &self.buckets[self.clusters[self.production].bucket].objects;
-        let markers =
-            objects.iter().filter(|(id, marker)| id.contains("-sha256-") && marker.damage != Some(Corruption::Lost));
+        let markers = objects
+            .iter()
+            .filter(|(id, marker)| id.contains("-sha256-") && marker.corruption != Some(Corruption::Lost));
         let hashed = BTreeSet::from_iter(markers.filter_map(|(_, marker)| marker.listed.meta.base.as_ref()));
         objects.iter().any(|(id, object)| {
             let needs_marker = object.listed.meta.format.ends_with(".age") && !id.contains("-tail-");
-            needs_marker && object.damage == Some(Corruption::Corrupt) && !hashed.contains(id)
+            needs_marker && object.corruption == Some(Corruption::Corrupt) && !hashed.contains(id)
         })
     }
 
@@ -119,7 +120,7 @@ impl State {
         let objects = &self.buckets[attempt.bucket].objects;
         let has_backup = objects.values().any(|object| object.cluster == self.production && object.is_full());
         // A member compares the targets by what they list.
-        let has_loss = objects.values().any(|object| object.damage == Some(Corruption::Lost));
+        let has_loss = objects.values().any(|object| object.corruption == Some(Corruption::Lost));
         if !has_backup || has_loss || self.has_twin(self.production) {
             return;
         }
@@ -136,7 +137,7 @@ impl State {
     pub(super) fn check_called_corrupt(&mut self, bucket: usize, id: &str) {
         let Some(object) = self.buckets[bucket].objects.get(id) else { return };
         // The increments of two copies of a member do not fit together.
-        if object.damage.is_none() && !self.has_twin(object.cluster) {
+        if object.corruption.is_none() && !self.has_twin(object.cluster) {
             self.violate(format!("{id} is intact, and is called corrupt"));
         }
     }
@@ -187,7 +188,7 @@ impl State {
             self.restore(Attempt { point, branch, ..named }).ok();
         }
         let tag = format!("+h{branch:x}");
-        let is_usable = |object: &Object| object.listed.meta.format.contains(&tag) && object.damage.is_none();
+        let is_usable = |object: &Object| object.listed.meta.format.contains(&tag) && object.corruption.is_none();
         let best = self.points(bucket, self.production, &is_usable).pop_last();
         let Some(best) = best.filter(|_| !self.has_twin(self.production)) else { return };
         let best = self.clusters[self.production].entry(best).content.revision;
@@ -243,11 +244,12 @@ impl State {
     /// The indexes of a cluster's log that some objects restore.
     fn points(&self, bucket: usize, cluster: usize, is_usable: &dyn Fn(&Object) -> bool) -> BTreeSet<u64> {
         let objects = &self.buckets[bucket].objects;
-        let is_listed =
-            |id: &String| objects.get(id).is_some_and(|base| base.damage != Some(Corruption::Lost) || is_usable(base));
+        let is_listed = |id: &String| {
+            objects.get(id).is_some_and(|base| base.corruption != Some(Corruption::Lost) || is_usable(base))
+        };
         let own =
             objects.values().filter(|object| object.cluster == cluster && !object.is_marker() && is_usable(object));
-        // Only its base tells where an increment begins.
+        // Only its base shows where an increment begins.
         let mut own = Vec::from_iter(own.filter(|object| object.listed.meta.base.as_ref().is_none_or(is_listed)));
         own.sort_by_key(|object| (object.after.unwrap_or(object.index()), !object.is_full()));
         let mut points = BTreeSet::from_iter(own.iter().filter(|object| object.is_full()).map(|full| full.index()));
@@ -273,12 +275,13 @@ impl State {
         let is_known = |object: &Object| {
             object.member == seat.member || object.written_ms < host.listed_ms.load(Ordering::Relaxed)
         };
-        let counts = |object: &Object| is_usable(object) && is_known(object) && object.damage != Some(Corruption::Lost);
+        let counts =
+            |object: &Object| is_usable(object) && is_known(object) && object.corruption != Some(Corruption::Lost);
         let before = self.points(bucket, seat.cluster, &counts);
         let after = self.points(bucket, seat.cluster, &|other| is_usable(other) && other.listed.meta.id != id);
         // A member need not read all that stays before it deletes an expired backup. It must read a later state.
         let seems_usable = |other: &Object| {
-            is_usable(other) || other.damage == Some(Corruption::Corrupt) && !other.finders.contains(&seat.member)
+            is_usable(other) || other.corruption == Some(Corruption::Corrupt) && !other.finders.contains(&seat.member)
         };
         let is_segment = object.after.is_some() && object.listed.meta.base.is_none();
         let seeming = match is_segment {
@@ -297,6 +300,6 @@ impl State {
         if is_promised || after.last() < before.last() {
             return self.violate(format!("the removal of {id} costs entry {lost}, which the retention promises"));
         }
-        self.count("a removal ends expired moments");
+        self.count("a removal ends expired points in time");
     }
 }

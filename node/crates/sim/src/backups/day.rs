@@ -56,7 +56,7 @@ impl World {
             state.buckets[bucket]
                 .objects
                 .entry(victim.id.clone())
-                .and_modify(|object| object.damage = Some(Corruption::Corrupt));
+                .and_modify(|object| object.corruption = Some(Corruption::Corrupt));
             state.log(format_args!("{} is corrupt", victim.id));
             if victim.is_verified {
                 state.count("fault: a verified backup is corrupted");
@@ -88,9 +88,9 @@ impl World {
             claimed.extend(chain(&status.backups, &verified.id).into_iter().flatten());
         }
         let corrupt =
-            claimed.iter().find(|backup| objects.get(&backup.id).is_some_and(|object| object.damage.is_some()));
+            claimed.iter().find(|backup| objects.get(&backup.id).is_some_and(|object| object.corruption.is_some()));
         if let Some(corrupt) = corrupt {
-            return state.violate(format!("after a day, {seat:?} relies on {}, which is damaged", corrupt.id));
+            return state.violate(format!("after a day, {seat:?} relies on {}, which is corrupt", corrupt.id));
         }
         if status.problem.is_some() || status.read_ms.is_none_or(|read_ms| read_ms + DAY_MS < unix_ms) {
             let (read_ms, problem) = (status.read_ms, &status.problem);

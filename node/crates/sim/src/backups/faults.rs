@@ -112,14 +112,14 @@ impl State {
         if ids.is_empty() {
             return;
         }
-        let (id, damage) =
+        let (id, corruption) =
             (&ids[self.random.index(ids.len())], self.random.pick(&[Corruption::Lost, Corruption::Corrupt]));
         self.buckets[bucket]
             .objects
             .entry(id.clone())
-            .and_modify(|object| object.damage = object.damage.or(Some(damage)));
-        self.log(format_args!("{id} is {damage:?}"));
-        self.count("fault: an object is damaged");
+            .and_modify(|object| object.corruption = object.corruption.or(Some(corruption)));
+        self.log(format_args!("{id} is {corruption:?}"));
+        self.count("fault: an object is corrupt");
     }
 
     pub(super) fn kills_verification(&mut self) -> bool {

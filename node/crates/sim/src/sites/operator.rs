@@ -1,4 +1,4 @@
-//! The operator, who recovers at any moment, rightly or not.
+//! The operator, who recovers at any time, rightly or not.
 
 use kuorum_config::NOTIFY_BUMP;
 use kuorum_lifecycle::plan::ForceFlag;
@@ -55,7 +55,7 @@ impl Sites {
         let revision =
             self.random.between(source.compacted.unsigned_abs(), source.backed_up.unsigned_abs()).cast_signed();
         let extra = bump::extra(revision, self.highest_backed_up());
-        // Another founder lists the target only after the old members have uploaded their last writes.
+        // Another initial member lists the target only after the old members have uploaded their last writes.
         let later = known_logs.iter().map(|log| self.logs[*log].revision).max().unwrap_or(0);
         if bump::extra(revision, later) != extra {
             return Err(format!("members that restore revision {revision} side by side disagree"));
@@ -63,7 +63,7 @@ impl Sites {
 
         self.note(format_args!("the operator restores revision {revision}, with {extra} extra revisions"));
         self.found(revision + (NOTIFY_BUMP + extra).cast_signed());
-        self.logs.last_mut().expect("it was just founded").known_logs = known_logs;
+        self.logs.last_mut().expect("it was just bootstrapped").known_logs = known_logs;
         Ok(())
     }
 

@@ -55,7 +55,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the leader stays when a single member believes that it is gone.
+    /// Checks that the leader stays when a single member assumes that it is gone.
     pub(super) fn check_lonely(&mut self, from_ms: u64) -> Result<(), Violation> {
         self.run_until(from_ms)?;
         let Some((term, leader)) = self.leader() else { return Err("nobody leads after the calm".to_owned()) };

@@ -8,15 +8,15 @@
 //! | module | has |
 //! |---|---|
 //! | `start`, `replace` | the start planner with `--force-new-cluster`, and the replacement planner |
-//! | `serving`, `review` | a running member's standing, and the disposal of what it has set aside |
+//! | `serving`, `review` | a running member's membership status, and the disposal of what it has set aside |
 //! | `membership`, `lone_bootstrap` | removed, surplus and dropped members; a machine whose flags name only itself |
 //! | `values`, `departure`, `comparison` | repair and giving up, the exit protocol, and the comparison of members |
 //! | `volume`, `faults`, `operator` | what is on a disk, what happens to it, and who follows the advice |
 //! | `ledger` | the check that Kuorum never deletes the last copy of an acknowledged write |
 //! | `healing` | the checks that members which differ are reported, and that an intact quorum heals unaided |
 //!
-//! A rollback, a forced member and a second founding break what Raft assumes. After one of them the ordinary invariants
-//! are still checked until the first fails, and are then suspended. The checks here never are.
+//! A rollback, a forced member and a second bootstrap break what Raft assumes. After one of them the ordinary
+//! invariants are still checked until the first fails, and are then suspended. The checks here never are.
 
 mod comparison;
 mod departure;
@@ -125,7 +125,7 @@ enum Lineage {
     Single,
     /// A member has forgotten votes and acknowledgements.
     RolledBack,
-    /// A member was forced, or a cluster was founded or restored anew.
+    /// A member was forced, or a cluster was bootstrapped or restored anew.
     Forked,
 }
 
@@ -140,7 +140,7 @@ struct Machine {
     earlier: Option<Volume>,
     is_full: bool,
     read_errors_until_ms: u64,
-    /// Whether it has ever taken its founder's id.
+    /// Whether it has ever taken its id as an initial member.
     has_bootstrapped: bool,
     stage: Stage,
     start: Start,
@@ -411,7 +411,7 @@ impl World {
     }
 }
 
-/// The id that a machine has as a founder.
+/// The id that a machine has as an initial member.
 fn initial_member(number: usize) -> u64 {
     number as u64 + 1
 }

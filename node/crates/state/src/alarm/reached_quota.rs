@@ -1,6 +1,7 @@
 //! The NOSPACE alarms that members have raised at their quota, and the rule by which a higher quota ends one.
 //!
-//! Such an alarm has its member's id, as in etcd. An operator's may have that id too, so this record tells them apart.
+//! Such an alarm has its member's id, as in etcd. An operator's may have that id too, so this record distinguishes
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

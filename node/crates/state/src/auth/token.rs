@@ -140,7 +140,7 @@ impl SimpleTokens {
         let hash = hash_in_entry(logged);
         let mut table = self.0.write();
         table.last_index = table.last_index.max(index);
-        // The last process or another member may have told of it, and of its age.
+        // The last process or another member may have reported it, and its age.
         if table.tokens.get(&index).is_some_and(|known| known.hash == hash) {
             return;
         }

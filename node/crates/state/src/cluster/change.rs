@@ -238,7 +238,7 @@ impl MemberList {
         }
     }
 
-    /// Two members at one URL could not be told apart.
+    /// Two members at one URL could not be distinguished.
     fn check_peer_urls(&self, id: MemberId, peer_urls: &[String]) -> Result<(), MembershipError> {
         let mut others = self.members.iter().filter(|member| member.id != id);
         let is_taken = others.any(|member| member.peer_urls.iter().any(|url| peer_urls.contains(url)));

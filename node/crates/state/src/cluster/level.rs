@@ -50,7 +50,7 @@ pub enum Feature {
     SkippedHashes,
     /// A Raft snapshot has the large values as they are stored, ahead of the records.
     PackedValues,
-    /// All members tell the progress of their backups, so none needs a fixed time for one.
+    /// All members report the progress of their backups, so none needs a fixed time for one.
     BackupProgress,
     /// The history that a compaction plugin has kept is held when the plugin goes.
     HeldHistory,

@@ -50,7 +50,7 @@ pub struct ExistingBackup {
     pub revision: i64,
     /// The last log entry in it.
     pub index: u64,
-    /// The branch of a history that it belongs to. It tells clusters apart that have the same id.
+    /// The branch of a history that it belongs to. It distinguishes clusters that have the same id.
     pub branch: u64,
     pub taken_ms: u64,
     pub bytes: u64,

@@ -15,7 +15,7 @@
 //! time are dropped. History is then kept for longer than asked for. If a leader's clock was behind the true time,
 //! history is kept for that much shorter. Nothing can detect that.
 //!
-//! People who look for the moment before a mistake need finer times. For them, each member adds local marks, see
+//! People who look for the point in time before a mistake need finer times. For them, each member adds local marks, see
 //! `local`.
 
 mod local;
@@ -103,7 +103,7 @@ impl Marks {
         // Later marks come from a clock that was ahead of this one.
         self.0.truncate(self.0.partition_point(|earlier| earlier.at_ms < mark.at_ms));
         self.0.push(mark);
-        // Only the last mark at a compacted revision stays. It tells how old the remaining history is.
+        // Only the last mark at a compacted revision stays. It shows how old the remaining history is.
         let compacted_away = self.0.iter().take_while(|mark| mark.revision <= compacted.0).count();
         self.0.drain(..compacted_away.saturating_sub(1));
         while self.0.len() > MARKS_MAX {
@@ -143,7 +143,7 @@ pub fn revision_at(marks: &[TimelineMark], at_ms: u64) -> Option<Revision> {
     Some(Revision(mark.revision))
 }
 
-/// Tells the leader when to propose a mark.
+/// Decides when the leader proposes a mark.
 #[derive(Default)]
 pub struct MarkScheduler {
     /// The earliest time of the next mark, by the monotonic clock.

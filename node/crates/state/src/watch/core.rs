@@ -195,7 +195,7 @@ impl WatchCore {
         }
     }
 
-    /// Tells a stream that its request of this size has been handled.
+    /// Notifies a stream that its request of this size has been handled.
     pub(super) fn finish_request(&self, stream: StreamId, bytes: usize) {
         if let Some(stream) = self.streams.get(&stream) {
             stream.outbox.remove_request(bytes);

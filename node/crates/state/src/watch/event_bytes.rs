@@ -1,4 +1,4 @@
-//! Encoded events, as a cursor over pieces. Large values are pieces of their own, so that nothing copies them before
+//! Encoded events, as a cursor over chunks. Large values are chunks of their own, so that nothing copies them before
 //! the socket.
 
 use std::sync::Arc;
@@ -12,7 +12,7 @@ pub struct EventBytes(Layout);
 #[derive(Clone, Debug)]
 enum Layout {
     Whole(Bytes),
-    /// `len` bytes, from `offset` in the piece `index` on. No piece is empty.
+    /// `len` bytes, from `offset` in the chunk `index` on. No chunk is empty.
     Slices {
         chunks: Arc<[Bytes]>,
         index: usize,
@@ -46,7 +46,7 @@ impl EventBytes {
         first
     }
 
-    /// The remaining bytes, piece by piece.
+    /// The remaining bytes, chunk by chunk.
     pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let (chunks, mut offset, mut left) = match &self.0 {
             Layout::Whole(bytes) => (std::slice::from_ref(bytes), 0, bytes.len()),

@@ -76,7 +76,7 @@ impl QueuedRun {
 
 pub(super) struct PolledResponse<R> {
     pub(super) response: Option<R>,
-    /// True when events were held back and there is capacity again. The caller must tell the watch thread.
+    /// True when events were held back and there is capacity again. The caller must notify the watch thread.
     pub(super) resumes: bool,
 }
 

@@ -193,7 +193,7 @@ impl ScriptRunner {
         let (revision, expected_policy_epoch) = (number("rev")?, args.key("epoch").map(str::parse).transpose()?);
         let allow_missing_members = args.has("anyway");
         let change = match name {
-            "piece" => plugin_command::Change::Chunk(chunk(args)?),
+            "chunk" => plugin_command::Change::Chunk(chunk(args)?),
             "load" => plugin_command::Change::Load(PluginLoad {
                 name: plugin,
                 sha256: sha256(args.word(1).unwrap_or_default()),
@@ -256,7 +256,7 @@ impl ScriptRunner {
             write!(out, "\nin force: {name} {}", revision.number)?;
         }
         let chunks = parts.store.sys_scan(b"plugin-chunk/")?.len();
-        write!(out, "\n{chunks} pieces")?;
+        write!(out, "\n{chunks} chunks")?;
         Ok(out)
     }
 
@@ -308,11 +308,11 @@ impl ScriptRunner {
                 Err(error) => show_error(&error),
             }),
             // Puts a corrupt record before the changes of this revision, or removes it.
-            "damage" | "mend" => {
+            "corrupt" | "mend" => {
                 let row_key = args.number(0).unwrap_or(0).to_be_bytes().to_vec();
                 let mut batch = self.parts().storage.batch();
                 match name {
-                    "damage" => batch.put(Keyspace::Rev, row_key, "damage"),
+                    "corrupt" => batch.put(Keyspace::Rev, row_key, "corrupt"),
                     _ => batch.remove(Keyspace::Rev, row_key),
                 }
                 batch.commit()?;
@@ -482,7 +482,7 @@ impl Runner for ScriptRunner {
                 self.read(&query)
             }
             "grant" | "revoke" | "checkpoint" | "keepalive" | "ttl" | "clock" => self.lease(&command.name, &args),
-            "piece" | "load" | "ack" | "shadow" | "enforce" | "off" | "rollback" | "remove" => {
+            "chunk" | "load" | "ack" | "shadow" | "enforce" | "off" | "rollback" | "remove" => {
                 self.plugin(&command.name, &args)
             }
             "plugins" => self.show_plugins(),
@@ -533,7 +533,7 @@ fn sha256(word: &str) -> Bytes {
     hash.into()
 }
 
-/// Reads `piece WORD NUMBER bytes=ALL upload=NUMBER`. The chunk has the right size, or one byte less with `short`.
+/// Reads `chunk WORD NUMBER bytes=ALL upload=NUMBER`. The chunk has the right size, or one byte less with `short`.
 fn chunk(args: &ScriptArgs<'_>) -> Result<PluginChunk, Box<dyn Error>> {
     let number = u32::try_from(args.number(1).unwrap_or(0))?;
     let component_bytes = args.key("bytes").map_or(Ok(1), str::parse::<u64>)?;

@@ -55,7 +55,7 @@ impl Store {
                 return Ok(ChangeLogPosition { next: Some(id), compacted });
             }
             bytes += value.len();
-            // The field `put` would tell too, but the records of a restored snapshot lack it.
+            // The field `put` would show it too, but the records of a restored snapshot lack it.
             let kind = match (change.tombstone, change.superseded_bytes) {
                 (true, _) => KeyChange::Deleted,
                 (false, 0) => KeyChange::Created,

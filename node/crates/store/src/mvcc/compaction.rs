@@ -177,7 +177,7 @@ impl Store {
         let collected = self.collect(tolerance);
         let rewritten = self.0.storage.rewrite();
         match collected {
-            // The tables have made room.
+            // The tables have freed disk space.
             Err(StorageError::NoSpace { .. }) if rewritten.is_ok() => self.collect(tolerance).map(drop),
             collected => collected.and(rewritten),
         }

@@ -139,7 +139,7 @@ impl ValuesFirst {
         Ok(bytes)
     }
 
-    /// The records. A damaged value was not packed. Its record has a good copy from a peer, or is an error.
+    /// The records. A corrupt value was not packed. Its record has a good copy from a peer, or is an error.
     pub fn into_records(self) -> impl Iterator<Item = Result<(Keyspace, Record), StorageError>> {
         assert_eq!(self.pointers.len(), 0, "some values are not packed");
         self.export.records(Inlined::Only(self.corrupt))

@@ -145,7 +145,7 @@ impl HistoryHasher {
         let mut records = sorted.records().map_err(sort_error)?;
         let mut hash = crc32c::crc32c(SEED);
         while let Some((_, part)) = records.next().map_err(sort_error)? {
-            let part = RecordCrc::decode(part).expect("a piece was sorted");
+            let part = RecordCrc::decode(part).expect("a part was sorted");
             if part.retention != Retention::Superseded || !self.any_visible {
                 hash = combine(hash, part.crc, part.length);
             }

@@ -1,8 +1,8 @@
 //! Bounds the value files that a client's snapshot keeps.
 //!
 //! The snapshot reads its large values while it is sent. That costs no space until a garbage collection replaces their
-//! files. From then on the client must keep reading, and the disk must have room. The files are never more than the
-//! store had when the snapshot began.
+//! files. From then on the client must keep reading, and the disk must have free space. The files are never more than
+//! the store had when the snapshot began.
 
 use std::fmt;
 

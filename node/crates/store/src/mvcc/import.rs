@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_damaged_at_the_sender_comes_from_a_peer_or_not_at_all() {
+    fn a_value_that_is_corrupt_at_the_sender_comes_from_a_peer_or_not_at_all() {
         let test = TestStore::new(true);
         test.store.persist().unwrap();
         let (path, _) = files(test.dir.path()).remove(0);
@@ -194,7 +194,7 @@ mod tests {
             (|packed| packed[Pointer::BYTES + 3] ^= 1, "fails its checksum"),
             (|packed| *packed.last_mut().unwrap() ^= 1, "fails its checksum"),
             (|packed| packed[12] = 0xff, "fails its checksum"),
-            (|packed| packed.truncate(packed.len() - 1), "cut short"),
+            (|packed| packed.truncate(packed.len() - 1), "truncated"),
             (|packed| packed.extend_from_within(..), "out of order"),
             (Vec::clear, "has not arrived"),
         ];

@@ -1,7 +1,7 @@
 //! Reads what a store says of itself before it is opened, and changes nothing.
 //!
 //! Opening deletes the tables that no manifest lists, and the values that only they point to. After a crash those are
-//! leftovers. But if the manifests are of another store, they are the data. Only the WAL can tell which.
+//! leftovers. But if the manifests are of another store, they are the data. Only the WAL shows which.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! Finds damaged values, and replaces them with good copies.
+//! Finds corrupt values, and replaces them with good copies.
 //!
-//! A read that meets a damaged value notes it and asks the [`ValueSource`], so it does not wait for a repair. A repair
-//! writes the version's record again, with a pointer to a new copy. The damaged bytes are garbage then, and are never
+//! A read that meets a corrupt value notes it and asks the [`ValueSource`], so it does not wait for a repair. A repair
+//! writes the version's record again, with a pointer to a new copy. The corrupt bytes are garbage then, and are never
 //! read again.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ const BATCH_BYTES: usize = 2 << 20;
 const FETCHES_MAX: usize = 32;
 
 impl Store {
-    /// Sets where reads and repairs get good copies of damaged values.
+    /// Sets where reads and repairs get good copies of corrupt values.
     pub fn set_value_source(&self, source: ValueSource) {
         self.0.storage.corruption().set_source(Some(source));
     }
@@ -45,7 +45,7 @@ impl Store {
         }
     }
 
-    /// The known damaged values that are neither repaired nor compacted.
+    /// The known corrupt values that are neither repaired nor compacted.
     pub fn corrupt_values(&self) -> Vec<CorruptValue> {
         let (corruption, floor) = (self.0.storage.corruption(), self.0.floor.get());
         let mut known = corruption.list();
@@ -61,7 +61,7 @@ impl Store {
         known.into_iter().map(|(corrupt, _)| corrupt).collect()
     }
 
-    /// Replaces the known damaged values for which there is a good copy, and returns them. They are durable on return.
+    /// Replaces the known corrupt values for which there is a good copy, and returns them. They are durable on return.
     /// It waits for a running compaction or defragmentation. A long repair calls `progress` after each full batch.
     pub fn repair_values(&self, progress: &mut dyn FnMut()) -> Result<Vec<CorruptValue>, StorageError> {
         if self.0.storage.has_unread_copy() {
@@ -135,7 +135,7 @@ impl Store {
         Ok(())
     }
 
-    /// The record that points to a damaged value. `None` once the version is repaired or obsolete.
+    /// The record that points to a corrupt value. `None` once the version is repaired or obsolete.
     fn live_record(&self, corrupt: &CorruptValue) -> Result<Option<Bytes>, StorageError> {
         let id = ChangeId::of_corrupt(corrupt);
         let record = self.0.storage.get(Keyspace::Kv, &record::kv_key(&corrupt.key, id))?;
@@ -154,9 +154,9 @@ impl Store {
         Ok(newer.next().transpose()?.is_some())
     }
 
-    /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Damaged values
+    /// Verifies all tables and live values, and calls `pause` with the bytes read since the last call. Corrupt values
     /// are noted, see [`Store::corrupt_values`]. A value file that was deleted while it was open, or whose index is
-    /// damaged, is written anew.
+    /// corrupt, is written anew.
     ///
     /// # Errors
     /// `CorruptFile` for a table that is corrupt or can't be read.
@@ -190,7 +190,7 @@ impl Store {
     /// Writes anew the tables that another program has deleted. That works from the first call on, which opens them.
     ///
     /// # Errors
-    /// `CorruptFile` for a table that is cut short or stays missing.
+    /// `CorruptFile` for a table that is truncated or stays missing.
     pub fn rescue_deleted_tables(&self) -> Result<(), StorageError> {
         self.0.storage.rescue_deleted_tables()
     }
@@ -209,7 +209,7 @@ impl Store {
     fn replace_corrupt_files(&self) {
         if !self.0.storage.view().values().are_files_intact() {
             self.collect_or_warn();
-            // What is still only in a deleted file is lost at the next start, and so counts as damaged.
+            // What is still only in a deleted file is lost at the next start, and so counts as corrupt.
             self.0.storage.view().values().close_corrupt_files();
         }
     }
@@ -228,13 +228,14 @@ impl Store {
         })
     }
 
-    /// Like [`Store::scrub`], and a damaged value is an error too.
+    /// Like [`Store::scrub`], and a corrupt value is an error too.
     pub fn check_tables(&self, pause: &mut dyn FnMut(usize)) -> Result<(), StorageError> {
         self.scrub(pause)?;
         self.corrupt_values().into_iter().next().map_or(Ok(()), |first| Err(StorageError::CorruptValue(first.into())))
     }
 
-    /// Whether a scrub is due: since the last call, a read or a merge has met new damage, or a value file was cut.
+    /// Whether a scrub is due: since the last call, a read or a merge has met new corruption, or a value file was
+    /// truncated.
     pub fn take_corruption_flag(&self) -> bool {
         let storage = &self.0.storage;
         storage.take_corruption_flag() | storage.corruption().take_overflow() | storage.view().values().take_cut_files()

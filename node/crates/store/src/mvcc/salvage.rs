@@ -1,4 +1,4 @@
-//! Copies what remains of a damaged store into a new one. The damaged store need not open, and stays as it is.
+//! Copies what remains of a corrupt store into a new one. The corrupt store need not open, and stays as it is.
 //!
 //! A put whose value is lost keeps its place and its metadata, and gets a placeholder. So no older version becomes
 //! current, and Raft entries can be replayed on the new store at their own revisions. The changes and the index
@@ -45,7 +45,7 @@ pub struct CorruptStore {
 pub enum Base {
     /// No record at all.
     Empty,
-    /// The flush before the oldest damaged table of `sys`.
+    /// The flush before the oldest corrupt table of `sys`.
     Earlier,
     /// The newest readable state record.
     Recorded,
@@ -166,7 +166,7 @@ impl CorruptStore {
         !self.sys.corruption.is_empty() || self.recorded.state.is_none()
     }
 
-    /// The damage in all tables.
+    /// The corruption in all tables.
     pub fn corruption(&self) -> impl Iterator<Item = &FileCorruption> {
         [&self.kv, &self.rev, &self.sys].into_iter().flat_map(|tree| &tree.corruption)
     }

@@ -366,7 +366,7 @@ impl Store {
     }
 
     /// Saves the next start its scan, without a checkpoint beside the store. Call it after the last write is durable.
-    /// If the disk has no room for the file, that start only takes longer.
+    /// If the disk has no space for the file, that start only takes longer.
     pub fn leave_index(&self) {
         let storage = &self.0.storage;
         let Some((path, seal_path)) = storage.first_index_path().zip(storage.first_index_seal_path()) else { return };

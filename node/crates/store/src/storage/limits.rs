@@ -13,7 +13,7 @@ pub struct StorageLimits {
     pub(crate) unindexed_bytes_max: u64,
     /// The smallest level that gets a [tier](super::tiers). A smaller one is rewritten within a second.
     pub(crate) tiered_bytes_min: u64,
-    /// The most damaged values that are remembered. That is more than a file holds of values that do not compress.
+    /// The most corrupt values that are remembered. That is more than a file holds of values that do not compress.
     pub(crate) corrupt_values_max: usize,
     /// The memory for one chunk of the changes that a start replays into the key index.
     pub(crate) replay_chunk_bytes: usize,

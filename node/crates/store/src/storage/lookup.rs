@@ -149,7 +149,7 @@ impl IndexedTable {
         Ok(handle.copied().map_or(Location::Unknown, Location::Block))
     }
 
-    /// The content of a slot, which is read if it is empty. `None` if the budget has no room for it.
+    /// The content of a slot, which is read if it is empty. `None` if the budget has no capacity for it.
     fn load_once<'a, Content: HeapBytes>(
         &self,
         slot: &'a OnceLock<Content>,

@@ -41,7 +41,7 @@ struct MemoryState {
     journal: Vec<Writes>,
     make_filter: Option<FilterFactory>,
     merges: u64,
-    /// The revision whose value is damaged.
+    /// The revision whose value is corrupt.
     corrupt: Option<i64>,
     has_read_errors: bool,
 }
@@ -105,7 +105,7 @@ impl MemoryEngine {
         self.0.lock().corrupt
     }
 
-    /// Damages the value of one revision, or repairs it.
+    /// Corrupts the value of one revision, or repairs it.
     pub fn set_corrupt(&self, revision: Option<i64>) {
         self.0.lock().corrupt = revision;
     }

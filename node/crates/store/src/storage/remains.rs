@@ -172,7 +172,7 @@ impl TreeRemains {
         self.records_from(0)
     }
 
-    /// The records of an earlier time, from before the oldest damaged table. `None` if that time is not known.
+    /// The records of an earlier time, from before the oldest corrupt table. `None` if that time is not known.
     pub(crate) fn earlier_records(&self) -> Option<impl Iterator<Item = Result<Record, StorageError>>> {
         self.intact_from.filter(|run| *run > 0).map(|run| self.records_from(run))
     }

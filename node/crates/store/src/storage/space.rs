@@ -80,7 +80,7 @@ impl FjallEngine {
         self.space.is_freeing.store(true, Ordering::Relaxed);
     }
 
-    /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits a moment for
+    /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits briefly for
     /// their space.
     pub(super) fn await_free_space(&self, needed_bytes: u64) -> Result<(), StorageError> {
         let fits = || self.free_bytes() >= needed_bytes;

@@ -59,7 +59,7 @@ pub(super) fn data_end(table: &[u8]) -> Option<u64> {
 /// Verifies the end of a listed table.
 ///
 /// # Errors
-/// `CorruptFile` if the table is missing, cut short or corrupt there. A failed read is `Io`, since it may pass.
+/// `CorruptFile` if the table is missing, truncated or corrupt there. A failed read is `Io`, since it may pass.
 pub(super) fn check(path: &Path) -> Result<(), StorageError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(corrupt_file(path, 0, "the file is missing")),

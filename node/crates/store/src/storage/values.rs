@@ -358,7 +358,7 @@ impl ValueReader {
         self.read_or_note(name, pointer, &[])
     }
 
-    /// Verifies one value, and returns its size on disk. Damage is not noted.
+    /// Verifies one value, and returns its size on disk. Corruption is not noted.
     pub(crate) fn check(&self, pointer: Pointer) -> Result<usize, StorageError> {
         let (dir, files) = self.parts()?;
         dir.read(files, pointer, &[]).map(|_| pointer.stored_bytes as usize)
@@ -399,7 +399,7 @@ impl ValueReader {
         !files.0.iter().any(|file| file.is_corrupt())
     }
 
-    /// Whether another program has deleted a file that is still open, or is not known to be damaged.
+    /// Whether another program has deleted a file that is still open, or is not known to be corrupt.
     pub(crate) fn has_deleted_files(&self) -> bool {
         let Some((dir, files)) = &self.0 else { return false };
         let mut deleted = files.0.iter().filter(|file| matches!(file.path.try_exists(), Ok(false)));
@@ -411,7 +411,7 @@ impl ValueReader {
         self.0.as_ref().is_some_and(|(_, files)| files.0.iter().filter(|file| file.take_cut()).count() > 0)
     }
 
-    /// Later reads open damaged files by their names.
+    /// Later reads open corrupt files by their names.
     pub(crate) fn close_corrupt_files(&self) {
         let Some((dir, files)) = &self.0 else { return };
         files.0.iter().filter(|file| file.is_corrupt()).for_each(|file| drop(dir.open.remove(&file.path)));

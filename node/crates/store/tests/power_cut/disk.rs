@@ -104,7 +104,7 @@ pub(crate) fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> 
     }
     let (crashed, _) = run_on(disk, || {
         let (outcome, disk) = (work(), disk_of(&root.canonicalize().unwrap()).unwrap());
-        // A merge may still run. It waits for this lock at its next sync, so each image is of one moment.
+        // A merge may still run. It waits for this lock at its next sync, so each image is of one point in time.
         let mut disk = disk.lock();
         (outcome, [Crash::PowerCut, Crash::Kill].map(|crash| disk.image(crash)))
     });

@@ -44,7 +44,7 @@ pub fn check(input: &[u8]) -> bool {
         return true;
     }
     let json = written(&request, &encoded, usize::MAX).expect("a valid message can be written");
-    assert_eq!(written(&request, &encoded, 1).as_ref(), Some(&json), "the size of the pieces matters");
+    assert_eq!(written(&request, &encoded, 1).as_ref(), Some(&json), "the size of the chunks matters");
     from_json::encode(&request, &json).unwrap_or_else(|error| panic!("{}: {error}", json.escape_ascii()));
     true
 }

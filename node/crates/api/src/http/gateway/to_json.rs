@@ -226,7 +226,7 @@ mod tests {
     use crate::http::console;
     use crate::http::gateway::{ROUTES, messages_of};
 
-    /// Writes a message that comes in pieces of any size.
+    /// Writes a message that comes in chunks of any size.
     fn check(method: Method, message: &impl Message, expected: &str) {
         let bytes = message.encode_to_vec();
         for step in 1..=bytes.len() + 1 {
@@ -237,7 +237,7 @@ mod tests {
                 writer.push(chunk, &mut out).unwrap();
             }
             assert!(writer.is_done());
-            assert_eq!(String::from_utf8(out).unwrap(), expected, "in pieces of {step}");
+            assert_eq!(String::from_utf8(out).unwrap(), expected, "in chunks of {step}");
         }
     }
 

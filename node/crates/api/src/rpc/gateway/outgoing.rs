@@ -1,6 +1,6 @@
 //! Turns the lines of a JSON response into WebSocket frames, one message for each line.
 //!
-//! A frame is written to the socket in pieces. The WebSocket library would copy it whole into a buffer, which the
+//! A frame is written to the socket in chunks. The WebSocket library would copy it whole into a buffer, which the
 //! memory budget does not count, and which hides a slow client's progress.
 
 use std::collections::VecDeque;
@@ -91,7 +91,7 @@ impl LineFrames {
 }
 
 impl OutgoingFrame {
-    /// Writes the frame. Each piece counts as unread by the client until it is written.
+    /// Writes the frame. Each chunk counts as unread by the client until it is written.
     pub(super) async fn write(
         self,
         socket: &mut (impl AsyncWrite + Unpin),
@@ -105,7 +105,7 @@ impl OutgoingFrame {
             chunks.extend(part.chunks(CHUNK_BYTES_MAX).map(|chunk| reply::tracked(part.slice_ref(chunk), client)));
         }
         for chunk in chunks {
-            // The header goes out with the first piece.
+            // The header goes out with the first chunk.
             socket.write_all_buf(&mut std::mem::take(&mut header).chain(chunk)).await?;
         }
         socket.write_all(&header).await?;

@@ -92,7 +92,7 @@ impl JsonResponse {
         succeeded(Body::from_stream(slices.map(Ok::<_, io::Error>)))
     }
 
-    /// The next piece of JSON. `None` at the end.
+    /// The next chunk of JSON. `None` at the end.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let mut out = Vec::new();
         while out.is_empty() {

@@ -1,4 +1,4 @@
-//! Decides when a received request may be decoded: once its caller is known, and the request budget has room.
+//! Decides when a received request may be decoded: once its caller is known, and the request budget has capacity.
 
 use kuorum_base::method::Method;
 use kuorum_proto::list_elements;

@@ -32,7 +32,7 @@ use crate::service::lease::{TTL_EXPIRED, keep_alive};
 const QUEUED_MAX: usize = 32_768;
 /// Responses per chunk, about 20 KiB.
 const BATCH_MAX: usize = 512;
-/// Pause before expired leases are retried, since their revocation takes a moment.
+/// Pause before expired leases are retried, since their revocation takes some time.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) async fn serve(call: Call, messages: Messages) -> Response<ReplyBody> {

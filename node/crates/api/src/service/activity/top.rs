@@ -132,7 +132,7 @@ impl Sums {
         if keys.is_empty() && !(is_own && request.prefix.is_empty()) {
             return;
         }
-        // A weight would tell the viewer of the other keys of somebody else's call.
+        // A weight would show the viewer the other keys of somebody else's call.
         let counts_of = |keys: &[&KeyUse]| {
             counts_of(sample, keys, weight, |key| if is_own { key.weighted_bytes } else { key.bytes })
         };

@@ -33,7 +33,7 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// Continues a saved list. The receiver is told of changes.
+    /// Continues a saved list. The receiver is notified of changes.
     pub fn new(saved: Vec<ClusterEvent>) -> (Self, Receiver<()>) {
         let (changed, changes) = crossbeam_channel::bounded(1);
         (Self { events: Arc::new(Mutex::new(saved)), changed }, changes)

@@ -68,8 +68,8 @@ pub(super) fn own(node: &Node) -> Leadership {
     }
 }
 
-/// Tells a voter that an operator is about to make it the leader, so that it does not undo that. An older build follows
-/// no priorities, and a member that does not answer will not lead.
+/// Notifies a voter that an operator is about to make it the leader, so that it does not undo that. An older build
+/// follows no priorities, and a member that does not answer will not lead.
 pub(crate) async fn announce_choice(node: &Node, chosen: MemberId) {
     if let Some(member) = node.members.get(chosen) {
         let request = ReportRequest { chosen_in_term: node.consensus.status().term.get(), ..ReportRequest::default() };

@@ -21,7 +21,7 @@ use crate::service::{Node, Result, authorization, backup, plugin_health};
 
 /// After this time a schedule is tried with the last listing of the target.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time that a backup target has for its test backup. The command line waits a minute for a trial.
+/// The time that a backup target has for its test backup. The command line waits a minute for a preflight check.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(

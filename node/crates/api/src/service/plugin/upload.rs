@@ -1,4 +1,4 @@
-//! Receives a component, for the cluster or only for a trial.
+//! Receives a component, for the cluster or only for a preflight check.
 //!
 //! This module guarantees that a component matches its SHA-256: the last chunk is proposed only after the hash is
 //! verified.

@@ -44,7 +44,7 @@ impl QueueGuard {
         Self { candidate, client, cleaner: None }
     }
 
-    /// Runs a write of the candidate. It continues if the caller cancels, since only its response tells whether there
+    /// Runs a write of the candidate. It continues if the caller cancels, since only its response shows whether there
     /// is a key to delete.
     pub(super) async fn write(mut self, txn: TxnRequest) -> Result<Self> {
         let written = tokio::spawn(async move {

@@ -20,7 +20,7 @@ pub(super) struct Removal {
 enum Condition {
     /// Nobody has written the key since the caller did.
     Unchanged,
-    /// The key has this create revision. `None` until the first read tells it.
+    /// The key has this create revision. `None` until the first read returns it.
     CreatedAt(Option<i64>),
     /// An older key is in this queue, so nobody has won this one.
     NotOldest(WaitQueue),

@@ -134,7 +134,7 @@ impl RaftDriver {
     }
 
     /// Campaigns when this member's turn has come. Retries an unanswered pre-vote, because the others may have noticed
-    /// the leader's exit a moment later.
+    /// the leader's exit shortly afterwards.
     pub(super) fn campaign_if_due(&mut self) {
         if let Some(leader) = self.leader() {
             self.early_election.leader = Some(Leadership { term: self.term(), member: leader });

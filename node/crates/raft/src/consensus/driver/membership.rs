@@ -86,8 +86,8 @@ impl RaftDriver {
         if ready { Ok(Reply::Empty) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// A removed leader keeps leading, without a vote of its own, until it has transferred leadership. It waits a
-    /// moment first, because a member that has not applied the removal does not campaign.
+    /// A removed leader keeps leading, without a vote of its own, until it has transferred leadership. It waits
+    /// briefly first, because a member that has not applied the removal does not campaign.
     pub(super) fn leave_if_removed(&mut self) {
         let id = self.options.member_id.0;
         if !self.is_leader() || self.node.store().conf_state().get_voters().contains(&id) {

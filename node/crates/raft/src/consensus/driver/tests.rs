@@ -660,7 +660,7 @@ fn a_leader_that_was_silent_before_its_process_ended_is_replaced_at_once_too() {
             write(&mut driver)
         })
         .collect();
-    assert!(asked.len() > 3, "asked at {asked:?}: the others may have had a leader a moment longer");
+    assert!(asked.len() > 3, "asked at {asked:?}: the others may have had a leader a little longer");
     driver.tick();
     driver.handle(&mut vec![RaftEvent::PeerExited { member: MemberId(2) }], Index::new(0));
     assert!(write(&mut driver));
@@ -707,7 +707,7 @@ fn starting_members_campaign_once_they_reach_a_quorum() {
 }
 
 #[test]
-fn a_vote_that_was_asked_for_a_moment_too_early_is_given() {
+fn a_vote_that_was_asked_for_slightly_too_early_is_given() {
     let mut harness = following();
     let ask = |harness: &mut DriverHarness, index| {
         harness.step(MessageType::MsgRequestPreVote, 3, |message| {

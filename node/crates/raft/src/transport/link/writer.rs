@@ -159,7 +159,7 @@ impl LinkWriter {
         self.shared.peer_metrics.get().filter(|_| self.params.hello.stream == PeerStream::Messages)
     }
 
-    /// Tells the peer the cluster's feature level, if that is above `announced`. This precedes every entry of that
+    /// Sends the peer the cluster's feature level, if that is above `announced`. This precedes every entry of that
     /// level, so a member that joins raises its fence before it stores one. Fails if the peer does not know the level.
     fn announce_level(&self, attached: &mut Attached, announced: &mut Level) -> io::Result<()> {
         let level = self.params.members.level();

@@ -18,7 +18,7 @@ const PAUSE_US: RangeInclusive<u64> = 300_000..=12_000_000;
 const UNMOUNTED_US: RangeInclusive<u64> = 500_000..=9_000_000;
 /// Too short for a member to take it for a lasting fault.
 const READ_ERRORS_MS: RangeInclusive<u64> = 200..=6_000;
-/// How many machines in a thousand have no room to set data aside after a fault.
+/// How many machines in a thousand have no disk space to set data aside after a fault.
 const FULL_PERMILLE: u64 = 80;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -179,7 +179,7 @@ impl World {
             }
             VolumeFault::CorruptValue if runs => {
                 self.corrupt_value(number);
-                "fault: damaged value"
+                "fault: corrupt value"
             }
             VolumeFault::ReadErrors => {
                 let until_ms = self.now_ms() + self.random.within(READ_ERRORS_MS);

@@ -1,4 +1,4 @@
-//! A machine whose flags name only itself. Without its volume it founds a cluster of one, until a peer calls.
+//! A machine whose flags name only itself. Without its volume it bootstraps a cluster of one, until a peer calls.
 
 use kuorum_lifecycle::called::Called;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};

@@ -85,7 +85,7 @@ impl World {
         })
     }
 
-    /// Returns whether any member has waited for room.
+    /// Returns whether any member has waited for disk space.
     fn enlarge_disks(&mut self, reporting: &[usize]) -> bool {
         let waits = |number: &usize| {
             matches!(self.recovery.machines[*number].wait_reason, Some(WaitReason::NoRoom { .. }))

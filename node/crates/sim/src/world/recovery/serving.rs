@@ -1,4 +1,5 @@
-//! What a running member does beside Raft: it publishes its directory, gets itself promoted, and watches its standing.
+//! What a running member does beside Raft: it publishes its directory, gets itself promoted, and watches its membership
+//! status.
 
 use std::collections::BTreeMap;
 

@@ -74,13 +74,16 @@ impl World {
         });
         let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
         if plan == Plan::Found && is_beside_backups {
-            return Err(format!("machine {} founds an empty cluster beside its backups", initial_member(number)));
+            return Err(format!("machine {} bootstraps an empty cluster beside its backups", initial_member(number)));
         }
         check_stays_away(&plan, &directory, &flags, &peers)?;
         let lists_it =
             |cluster: &ClusterView| cluster.lists_own_url && cluster.initial_member != InitialSlot::Unstarted;
         if matches!(plan, Plan::Found | Plan::Restore { .. }) && peers.iter().filter_map(Peer::member).any(lists_it) {
-            return Err(format!("machine {} founds a cluster beside a member that lists it", initial_member(number)));
+            return Err(format!(
+                "machine {} bootstraps a cluster beside a member that lists it",
+                initial_member(number)
+            ));
         }
         if plan::needs_peers(&directory, &flags) {
             self.machine(number).start.earlier_peers = Some(peers);
@@ -328,7 +331,7 @@ impl World {
         self.begin_empty(number, identity);
     }
 
-    /// Makes an empty WAL, and inherits the history that the last poll has told.
+    /// Makes an empty WAL, and inherits the history that the last poll has reported.
     fn begin_empty(&mut self, number: usize, identity: MemberIdentity) {
         let mut data = Data::new(identity, self.random.next(), MemberFiles::new(identity.member_id.0, &[], &self.plan));
         let machine = self.machine(number);
@@ -414,22 +417,22 @@ enum Forced {
 
 fn label(wait_reason: &WaitReason) -> &'static str {
     match wait_reason {
-        WaitReason::InitialMembers { .. } => "blocker: founders",
-        WaitReason::NoLeader { .. } => "blocker: no leader",
-        WaitReason::OwnBackups { .. } => "blocker: own backups",
-        WaitReason::TwoClusters { .. } => "blocker: two clusters",
-        WaitReason::OtherHistory { .. } => "blocker: other history",
-        WaitReason::ForcedOut { .. } => "blocker: forced out",
-        WaitReason::DroppedQuorum { .. } => "blocker: a dropped quorum serves",
-        WaitReason::Dropped => "blocker: dropped",
-        WaitReason::SecondCluster { .. } => "blocker: second cluster",
-        WaitReason::ListedElsewhere { .. } => "blocker: listed elsewhere",
-        WaitReason::Fork { .. } => "blocker: fork",
-        WaitReason::NoRoom { .. } => "blocker: no room",
-        WaitReason::Unreadable { .. } => "blocker: unreadable",
-        WaitReason::Corrupt { .. } | WaitReason::CorruptAlone { .. } => "blocker: corrupt",
-        WaitReason::AlreadyBootstrapped(_) => "blocker: already bootstrapped",
-        WaitReason::QuorumServes { .. } => "blocker: a quorum serves",
-        _ => "blocker: other",
+        WaitReason::InitialMembers { .. } => "wait reason: initial members",
+        WaitReason::NoLeader { .. } => "wait reason: no leader",
+        WaitReason::OwnBackups { .. } => "wait reason: own backups",
+        WaitReason::TwoClusters { .. } => "wait reason: two clusters",
+        WaitReason::OtherHistory { .. } => "wait reason: other history",
+        WaitReason::ForcedOut { .. } => "wait reason: forced out",
+        WaitReason::DroppedQuorum { .. } => "wait reason: a dropped quorum serves",
+        WaitReason::Dropped => "wait reason: dropped",
+        WaitReason::SecondCluster { .. } => "wait reason: second cluster",
+        WaitReason::ListedElsewhere { .. } => "wait reason: listed elsewhere",
+        WaitReason::Fork { .. } => "wait reason: fork",
+        WaitReason::NoRoom { .. } => "wait reason: no disk space",
+        WaitReason::Unreadable { .. } => "wait reason: unreadable",
+        WaitReason::Corrupt { .. } | WaitReason::CorruptAlone { .. } => "wait reason: corrupt",
+        WaitReason::AlreadyBootstrapped(_) => "wait reason: already bootstrapped",
+        WaitReason::QuorumServes { .. } => "wait reason: a quorum serves",
+        _ => "wait reason: other",
     }
 }

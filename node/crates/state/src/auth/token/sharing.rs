@@ -22,7 +22,7 @@ const SHARE_INTERVAL_MS_MAX: u64 = 5_000;
 
 pub(super) struct SavedTokens {
     list: Logins,
-    /// The expiry of a token that was used at the moment of the save.
+    /// The expiry of a token that was used at the time of the save.
     expiry_ms: u64,
 }
 

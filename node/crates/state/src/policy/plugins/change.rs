@@ -540,7 +540,7 @@ fn ack_of<'a>(revision: &'a PluginRevision, member: &Member) -> Option<&'a Plugi
     revision.acks.iter().find(|ack| ack.member_id == member.id.0)
 }
 
-/// A hash that tells a revision from any other. It covers the plugin's name, the number and the whole content.
+/// A hash that distinguishes a revision from any other. It covers the plugin's name, the number and the whole content.
 pub(super) fn identity(load: &PluginLoad, number: u64) -> Bytes {
     let mut hasher = Sha256::new();
     let mut part = |bytes: &[u8]| {

@@ -14,7 +14,7 @@ const LOCAL_MARKS_MAX: usize = 65_536;
 /// A mark that may be later than this counts as late, and a greater change of the wall clock as a step. It is five
 /// ticks.
 pub(super) const PRECISION_MS: u64 = 500;
-/// A follower cannot tell when it has caught up. It counts as current after it has followed one leader for this long.
+/// A follower cannot know when it has caught up. It counts as current after it has followed one leader for this long.
 const CATCH_UP_MS: u64 = 1_000;
 
 /// The state of the member at one tick. The clocks must be read after the revision.
@@ -50,7 +50,7 @@ pub(super) struct LocalMark {
 pub(super) struct LocalMarks {
     /// Ascending in revision. Neither time descends.
     pub(super) marks: VecDeque<LocalMark>,
-    /// The last time at which the member is believed to have had every revision.
+    /// The last time at which the member is assumed to have had every revision.
     pub(super) current_ms: u64,
     /// The last interruption, by the monotonic clock.
     interrupted_ms: u64,

@@ -18,8 +18,8 @@ use crate::watch::watcher::ReadKind;
 pub(in crate::watch) const HISTORY_READS_MAX: usize = 3;
 /// How many changes one read scans. That takes about 5 ms.
 pub(super) const RECORDS_PER_READ: usize = 10_000;
-/// The bytes of one read follow the room in the outboxes. The smallest fits one response, so that nothing is read
-/// twice.
+/// The bytes of one read follow the free capacity of the outboxes. The smallest fits one response, so that nothing is
+/// read twice.
 const READ_BYTES_MIN: usize = RESPONSE_BYTES / 8 * 7;
 const READ_BYTES_MAX: usize = 3 * RESPONSE_BYTES;
 /// The backoff after a failed read, and the least time between two log lines about one.

@@ -56,7 +56,7 @@ impl WatchCore {
         lower(&mut self.retained, from);
     }
 
-    /// Tells the store what unsynced watchers need, and what this thread has not seen yet.
+    /// Reports to the store what unsynced watchers need, and what this thread has not seen yet.
     pub(super) fn publish_retained(&mut self) {
         self.retained.take_if(|_| self.watchers.len() == self.synced.len());
         self.store.retain_history(self.retained.unwrap_or(self.revision.next()));

@@ -3,7 +3,8 @@
 //! ```text
 //! header = magic (8) | format version u32 | revision i64 | compacted i64 | number of keys u64 | crc32c u32
 //! block  = length u32 | xxh3 u64 | leaves        the last block is empty and ends the file
-//! leaf   = varints: length of the page, length of the prefix, keys, 1 if there may be leases | bytes in the store u64 | page
+//! leaf   = varints: length of the page, length of the prefix, keys, 1 if there may be leases | bytes in the store u64
+//! | page
 //! ```
 //!
 //! Numbers are little-endian. The pages are copies of the leaves in memory, so neither writing nor loading works key by

@@ -472,7 +472,7 @@ impl LeafBuilder {
         Self { page, prefix_len: prefix.len(), offsets: Vec::new(), has_leases: false }
     }
 
-    /// Appends an entry. Its suffix comes in two pieces.
+    /// Appends an entry. Its suffix comes in two parts.
     fn push(&mut self, head: &[u8], tail: &[u8], value: &[u8]) {
         let offset =
             u16::try_from(self.page.len() - self.prefix_len).expect("a leaf of several keys is a few KiB long");

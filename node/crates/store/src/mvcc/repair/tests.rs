@@ -1,4 +1,4 @@
-//! Tests of damaged value files: what is still served, what is reported, and how it is repaired.
+//! Tests of corrupt value files: what is still served, what is reported, and how it is repaired.
 
 use std::fs;
 use std::path::Path;
@@ -34,7 +34,7 @@ fn source(values: &Values) -> ValueSource {
     Arc::new(move |all| all.iter().map(|corrupt| values.get(&corrupt.key).cloned()).collect())
 }
 
-/// A store in which the value of the key "7" is damaged, and that value.
+/// A store in which the value of the key "7" is corrupt, and that value.
 fn with_flipped_bit() -> (TestStore, Bytes) {
     let test = TestStore::new(true);
     let value = test.values[&b"7"[..]].clone();
@@ -42,12 +42,12 @@ fn with_flipped_bit() -> (TestStore, Bytes) {
 }
 
 #[test]
-fn damage_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
+fn corruption_is_named_and_ends_once_the_key_is_overwritten_and_compacted() {
     let (mut test, value) = with_flipped_bit();
     let error = get(&test.store, &"7".into()).unwrap_err().to_string();
     assert!(error.starts_with("the value of key \"7\" at revision 9 is corrupt ("), "{error}");
     assert!(test.store.take_corruption_flag());
-    // Neither a scrub nor a read of known damage asks for another scrub.
+    // Neither a scrub nor a read of known corruption asks for another scrub.
     test.store.scrub(&mut |_| ()).unwrap();
     get(&test.store, &"7".into()).unwrap_err();
     assert!(!test.store.take_corruption_flag());
@@ -174,7 +174,7 @@ fn garbage_collection_goes_on_beside_a_lost_file_which_can_be_put_back() {
 
 #[test]
 #[ignore = "slow"]
-fn a_damaged_value_file_costs_only_its_damaged_values_and_the_scrub_names_them() {
+fn a_corrupt_value_file_costs_only_its_corrupt_values_and_the_scrub_names_them() {
     let mut test = TestStore::new(true);
     test.churn(200);
     test.store.defragment().unwrap();

@@ -1,4 +1,4 @@
-//! Merges the readable versions of a damaged store with those that it is known to have had.
+//! Merges the readable versions of a corrupt store with those that it is known to have had.
 
 use std::iter::Peekable;
 use std::ops::ControlFlow;
@@ -46,7 +46,7 @@ pub(super) fn sort_known(store: &CorruptStore, base: Base, dir: &Path) -> Result
     if !store.has_lost_versions() {
         return sorter.finish().map_err(failed);
     }
-    // The sorter takes no key twice, so the last byte tells the two sources apart.
+    // The sorter takes no key twice, so the last byte distinguishes the two sources.
     let mut push = |id, change: &ChangeRecord, source: u8| {
         sorter.push(&[&record::kv_key(&change.key, id)[..], &[source]].concat(), &[&change.encode()])
     };

@@ -244,7 +244,7 @@ fn plan(
 fn postpone(files: &mut [MarkedFile], superseded: &SupersededBytes) {
     let facts = |marked: &MarkedFile| FileFacts {
         live_bytes: marked.live_bytes,
-        // A damaged file must be replaced at once.
+        // A corrupt file must be replaced at once.
         superseded_bytes: if marked.file.is_corrupt() { 0 } else { superseded.in_file_at(marked.file.start) },
         garbage_bytes: marked.file.value_bytes().saturating_sub(marked.live_bytes),
         is_due: marked.is_wasteful,

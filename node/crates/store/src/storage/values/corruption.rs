@@ -1,4 +1,4 @@
-//! The damaged values that reads and scrubs have met, and the source of good copies.
+//! The corrupt values that reads and scrubs have met, and the source of good copies.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub struct CorruptValue {
     /// Whether the disk has failed the read. The value may be intact.
     pub is_unreadable: bool,
     pub(crate) pointer: Pointer,
-    /// The damaged bytes in the file, if they can be read. Only the error of a read has them.
+    /// The corrupt bytes in the file, if they can be read. Only the error of a read has them.
     pub(super) stored: Option<Bytes>,
 }
 
@@ -64,7 +64,7 @@ impl CorruptValue {
     ///
     /// A different checksum proves that they are not. An equal one proves nothing: all records that end in their own
     /// CRC-32C have the same. But two values with one checksum differ in more than 32 consecutive bits. So bytes that
-    /// differ from the damaged ones only within such a run are the value.
+    /// differ from the corrupt ones only within such a run are the value.
     pub fn is_equal(&self, value: &[u8]) -> Option<bool> {
         if !self.matches(value) {
             return Some(false);
@@ -96,7 +96,7 @@ impl KnownCorruption {
         Self { values_max, ..Self::default() }
     }
 
-    /// Returns whether the damage is new, and was remembered.
+    /// Returns whether the corruption is new, and was remembered.
     pub(crate) fn note(&self, corrupt: &CorruptValue) -> bool {
         let mut values = self.values.lock();
         if values.contains_key(&corrupt.pointer) {
@@ -127,7 +127,7 @@ impl KnownCorruption {
         self.values.lock().remove(&corrupt.pointer);
     }
 
-    /// Whether damage was left out of the list, and would fit now. Returns true once.
+    /// Whether corruption was left out of the list, and would fit now. Returns true once.
     pub(crate) fn take_overflow(&self) -> bool {
         self.values.lock().len() < self.values_max && self.has_overflowed.swap(false, Ordering::Relaxed)
     }

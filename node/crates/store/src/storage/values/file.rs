@@ -9,7 +9,7 @@
 //! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files
 //! that begin within its addresses, if it has their live values (see [`super::overlap`]).
 //!
-//! A copy with a damaged index replaces nothing. Its plausible extents are used all the same, since each value has a
+//! A copy with a corrupt index replaces nothing. Its plausible extents are used all the same, since each value has a
 //! checksum.
 
 use std::fs::{self, File};
@@ -28,7 +28,7 @@ use super::overlap::{self, Candidate};
 use super::{Pointer, synced};
 use crate::storage::error::{StorageError, io_error};
 
-/// No store writes this many bytes in its life. A higher address in a damaged index is wrong.
+/// No store writes this many bytes in its life. A higher address in a corrupt index is wrong.
 const ADDRESS_MAX: u64 = 1 << 60;
 const ADDRESS_DIGITS: usize = 20;
 const COPY_PREFIX: &str = "copy-";
@@ -214,7 +214,7 @@ impl ValueFile {
         Ok(Some(file))
     }
 
-    /// Keeps those extents of a damaged index that lie in the file, and in the same gap between other files as most of
+    /// Keeps those extents of a corrupt index that lie in the file, and in the same gap between other files as most of
     /// them.
     fn with_plausible_extents(mut self, others: &[Arc<ValueFile>]) -> Self {
         let (value_bytes, copy) = (self.value_bytes(), self.copy.as_mut().expect("only a copy has an index"));
@@ -341,7 +341,7 @@ impl ValueFiles {
         Ok(found)
     }
 
-    /// Orders the files that [`overlap::choose`] has kept, and fits the copies with a damaged index between them.
+    /// Orders the files that [`overlap::choose`] has kept, and fits the copies with a corrupt index between them.
     pub(super) fn assemble(mut kept: Vec<ValueFile>, corrupt: Vec<ValueFile>) -> Self {
         kept.sort_by_key(|file| file.start);
         for pair in kept.windows(2).filter(|pair| pair[0].copy.is_none()) {

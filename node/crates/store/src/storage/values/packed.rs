@@ -33,7 +33,7 @@ struct MovedExtent {
 }
 
 impl ValueReader {
-    /// Appends a verified value to `out`, or nothing. Damage is not noted. `plain` is scratch space.
+    /// Appends a verified value to `out`, or nothing. Corruption is not noted. `plain` is scratch space.
     pub(crate) fn pack(&self, pointer: Pointer, out: &mut Vec<u8>, plain: &mut Vec<u8>) -> Result<(), StorageError> {
         let (dir, files) = self.parts()?;
         let (file, offset) = files.locate(pointer).ok_or_else(|| dir.missing(pointer))?;

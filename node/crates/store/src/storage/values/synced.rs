@@ -5,7 +5,8 @@
 //! highest sequence number. With newer tables nothing is cut off, and garbage collection frees the space.
 //!
 //! ```text
-//! address u64, sequence number u64, CRC-32C u32      (an earlier release has no sequence number, and ignores a file with one)
+//! address u64, sequence number u64, CRC-32C u32      (an earlier release has no sequence number, and ignores a file
+//! with one)
 //! ```
 
 use std::fs::{self, File};

@@ -473,11 +473,11 @@ class Keys(ConsoleTest):
         self.assertEqual(self.restored_value(command.inner_text()), b"before")
 
         in_tail = self.put("/saved", "in the tail")["header"]["revision"]
-        self.page.get_by_label("Moment to restore").press("End")
+        self.page.get_by_label("Point in time to restore").press("End")
         expect(self.main).to_contain_text(f"which is now revision {in_tail}.")
         expect(command).to_have_text(f"kuorum --backup-dir {self.home}/backups --restore-from {self.home}/backups --notify-clients")
         self.assertEqual(self.restored_value(command.inner_text()), b"in the tail")
-        self.page.get_by_label("Moment to restore").press("Home")
+        self.page.get_by_label("Point in time to restore").press("Home")
         expect(command).to_contain_text("--restore-time ")
 
     def restored_value(self, command):

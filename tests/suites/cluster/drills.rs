@@ -404,7 +404,7 @@ async fn corrupt_value() {
     says(&site.sees(&["data-corrupt", "member-unreachable"]).await, "start the members that are down");
     site.cluster.members[2].start();
     site.recovers().await;
-    says(&site.status()["events"], "has repaired damaged values");
+    says(&site.status()["events"], "has repaired corrupt values");
 }
 
 async fn no_fsync() {

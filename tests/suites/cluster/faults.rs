@@ -92,8 +92,16 @@ impl Stage {
     fn no_member_was_refused(&self) {
         for member in &self.cluster.members {
             let log = member.log();
-            let refused =
-                log.lines().find(|line| ["\"a message ", "\"a frame "].iter().any(|words| line.contains(words)));
+            let refused = log.lines().find(|line| {
+                [
+                    "\"invalid Raft message",
+                    "\"dropped a Raft message",
+                    "\"invalid peer frame",
+                    "\"unexpected peer frame",
+                ]
+                .iter()
+                .any(|words| line.contains(words))
+            });
             assert!(refused.is_none(), "{} refused what another member said: {refused:?}", member.name);
         }
     }

@@ -28,8 +28,8 @@ const DONE_WITHIN: Duration = Duration::from_secs(90);
 const LARGE: usize = 4_096;
 const MEDIUM: usize = 1_024;
 const SMALL: usize = 700;
-const DAMAGED: &str = r#""msg":"a value is damaged""#;
-const REPAIRED: &str = "repaired a damaged value";
+const DAMAGED: &str = r#""msg":"a value is corrupt""#;
+const REPAIRED: &str = "repaired a corrupt value";
 
 /// Fails each read of a byte that the file `SECTORS` lists, as pairs of an inode and an offset.
 const BAD_SECTORS: &str = "#include <errno.h>

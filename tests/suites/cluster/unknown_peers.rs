@@ -76,7 +76,7 @@ async fn words_in_a_members_name_end_nobody() {
                 connection = call();
             }
         }
-        cluster.members[number].wait_for_log("a message of another member is dropped");
+        cluster.members[number].wait_for_log("dropped a Raft message from another member");
     }
     for number in 0..3 {
         cluster.client(number).put("k", "v").await.unwrap();

@@ -169,7 +169,7 @@ async fn a_plugin_that_allows_nothing_keeps_no_operator_from_helping() {
 #[ignore = "slow"]
 async fn a_plugin_that_breaks_or_sets_too_many_limits_changes_nothing() {
     for (answer, reason) in
-        [("loop", "it used up its fuel"), ("many-limits", "10000 prefixes have limits, and 256 may")]
+        [("loop", "it used up its fuel"), ("many-limits", "10000 prefixes have limits, but at most 256 are allowed")]
     {
         let cluster = with_probe(answer).await;
         eventually!(cluster.members[0].log().contains(reason), "{answer}: {}", cluster.members[0].log());

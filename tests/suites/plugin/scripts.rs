@@ -34,7 +34,7 @@ async fn a_script_is_signed_exported_and_rolled_back_and_keeps_no_state() {
     };
     let refusal = async |key: &str| put(&cluster, 0, key, "v").await.unwrap_err().message().to_owned();
     let other = source.replace("${++calls}", "other");
-    assert!(loaded(&other, &source).err.contains("or of another file"));
+    assert!(loaded(&other, &source).err.contains("sign this exact file"));
     for (from, to, why) in [
         ("let calls = 0", "let calls = ", "probe.js:7"),
         ("function check", "function chekc", "needs: export function check"),

@@ -32,9 +32,9 @@ async fn a_member_with_trusted_keys_takes_only_what_they_have_signed() {
     };
     let good = plugin.signed_by(&KEY);
     refused(&[], "the plugin is not signed");
-    refused(&["--signature", &signature("other.sig", &plugin.signed_by(&OTHER_KEY))], "is by none of the 1 keys");
+    refused(&["--signature", &signature("other.sig", &plugin.signed_by(&OTHER_KEY))], "matches none of the 1 keys");
     let another = plugin.clone().with_ballast(1);
-    refused(&["--signature", &signature("another.sig", &another.signed_by(&KEY))], "or of another file");
+    refused(&["--signature", &signature("another.sig", &another.signed_by(&KEY))], "sign this exact file");
     refused(&["--signature", &signature("cut.sig", &good[..63])], "this one has 63");
     refused(&["--signature", &signature("nothing.sig", b"")], "this one has 0");
     assert_eq!(ask(&cluster.members[0], &["list"]).json()["plugins"], json!([]), "what was refused left something");

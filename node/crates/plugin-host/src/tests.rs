@@ -177,7 +177,7 @@ fn a_plugin_decides_about_the_quota() {
     assert_eq!((decided.alarm, decided.limits.len()), (quota::Alarm::Nospace, 256));
     assert_eq!(decided.limits[0].max_keys, None);
     let refused = decides(&limits(257)).unwrap_err();
-    assert_eq!(refused, PluginFailure::Permanent("257 prefixes have limits, and 256 may".to_owned()));
+    assert_eq!(refused, PluginFailure::Permanent("257 prefixes have limits, but at most 256 are allowed".to_owned()));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde::Deserialize;
 pub(super) const DONE_WITHIN: Duration = Duration::from_secs(60);
 pub(super) const POLL: Duration = Duration::from_millis(20);
 pub(super) const TOOK_OVER: &str = "took over the data of etcd";
-pub(super) const BEGINS_AGAIN: &str = "following begins again";
+pub(super) const BEGINS_AGAIN: &str = "following etcd restarts with a new copy of its data";
 /// A lone member need not wait a second for its election.
 const QUICK: [&str; 2] = ["--heartbeat-interval=20", "--election-timeout=200"];
 

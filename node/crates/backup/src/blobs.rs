@@ -16,16 +16,19 @@ use crate::target::{LISTED_MAX, ListedObject, ObjectMeta};
 /// Backups with their files, by id.
 pub(crate) type Blobs = BTreeMap<String, (ListedObject, PathBuf)>;
 
+/// Lists the objects that a directory has in this layout: the newest [`LISTED_MAX`] at most.
 pub(crate) fn list(dir: &Path) -> io::Result<Blobs> {
     let mut blobs = Blobs::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let Some(meta) = entry.file_name().to_str().and_then(meta_of) else { continue };
+        let Some(meta) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
         let bytes = match fs::metadata(entry.path()) {
-            // A member has deleted it meanwhile.
+            Ok(file) => file.len(),
+            // A member has deleted the file meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            file => file?.len(),
+            Err(error) => return Err(error),
         };
+
         let object = ListedObject { meta: ObjectMeta { size_hint_bytes: bytes, ..meta }, bytes, is_complete: true };
         blobs.insert(object.meta.id.clone(), (object, entry.path()));
         if blobs.len() > LISTED_MAX {
@@ -35,21 +38,28 @@ pub(crate) fn list(dir: &Path) -> io::Result<Blobs> {
     Ok(blobs)
 }
 
-/// A subdirectory that has backups, as the plugin's setting `folder` makes it.
+/// Returns the first subdirectory, by name, that has backups in this layout. The plugin's setting `folder` makes such a
+/// subdirectory. Returns `None` if there is none.
 pub(crate) fn folder(dir: &Path) -> Option<PathBuf> {
-    let paths = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
-    paths.filter(|path| list(path).is_ok_and(|blobs| !blobs.is_empty())).min()
+    let entries = fs::read_dir(dir).ok()?.flatten();
+    let has_backups = |path: &PathBuf| list(path).is_ok_and(|blobs| !blobs.is_empty());
+    entries.map(|entry| entry.path()).filter(has_backups).min()
 }
 
-/// Parses a name. That of an unfinished upload has a prefix or a suffix, which spoils one of the ids.
-fn meta_of(name: &str) -> Option<ObjectMeta> {
-    let [id, revision, raft_index, cluster, format, base] = name.split('@').collect::<Vec<_>>()[..] else {
+/// Returns the metadata in a file name, or `None` if the file is not a complete object.
+fn parse_file_name(name: &str) -> Option<ObjectMeta> {
+    let fields: Vec<&str> = name.split('@').collect();
+    let [id, revision, raft_index, cluster, format, base] = fields[..] else { return None };
+    let base = if base.is_empty() { None } else { Some(base) };
+
+    // The name of an unfinished upload has a prefix or a suffix, which makes one of the two ids invalid.
+    if !is_own_id(id) || !base.is_none_or(is_own_id) {
         return None;
-    };
-    let checked = |id: &str| is_own_id(id).then(|| id.to_owned());
+    }
+
     Some(ObjectMeta {
-        id: checked(id)?,
-        base: if base.is_empty() { None } else { Some(checked(base)?) },
+        id: id.to_owned(),
+        base: base.map(str::to_owned),
         revision: revision.parse().ok()?,
         raft_index: raft_index.parse().ok()?,
         cluster: u64::from_str_radix(cluster, 16).ok()?,

@@ -3,6 +3,7 @@
 use kuorum_state::cluster::MemberId;
 use kuorum_wal::Index;
 
+/// This member's position in the Raft log, and the leader that it knows.
 #[derive(Clone, Copy)]
 pub struct RaftView {
     pub committed: Index,
@@ -15,6 +16,6 @@ pub struct RaftView {
 pub struct Peer {
     pub id: MemberId,
     pub is_learner: bool,
-    /// The random id of its data directory. 0 until it has published that.
+    /// The random id of its data directory. It is 0 until the member has published that id.
     pub data_dir: u64,
 }

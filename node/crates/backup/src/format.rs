@@ -8,14 +8,15 @@ use kuorum_config::age::Recipient;
 
 use crate::target::{ENCRYPTED_SUFFIX, ListedObject};
 
-/// The hexadecimal digits of a SHA-256 that a format has.
+/// The number of hexadecimal digits of a SHA-256 that a format records.
 const HASH_DIGITS: usize = 32;
 
 /// The recipients that an object is encrypted for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Keys {
+    /// The object is not encrypted.
     Plain,
-    /// Their digest. Older builds record none.
+    /// The object is encrypted. This is the digest of its recipients, which older builds do not record.
     Encrypted(Option<u32>),
 }
 

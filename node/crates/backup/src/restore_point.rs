@@ -8,15 +8,13 @@ use kuorum_store::mvcc::revision::Revision;
 pub enum RestorePoint {
     /// The end of the newest backup.
     Newest,
+    /// The state right after this revision.
     Revision(Revision),
-    /// Unix time in milliseconds.
+    /// The state at this Unix time, in milliseconds.
     Time(u64),
-    /// For a reader of the history: the earliest revisions of this span that one route has. It may begin later and end
-    /// earlier. The request must name a branch.
-    Span {
-        after: Revision,
-        through: Revision,
-    },
+    /// A range of revisions, for a reader of the history. The reader gets the earliest part of the range that one route
+    /// has, which may begin later and end earlier. The request must name a branch.
+    Span { after: Revision, through: Revision },
 }
 
 impl RestorePoint {

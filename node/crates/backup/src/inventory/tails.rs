@@ -8,55 +8,82 @@ use crate::history::origin::BackupOrigin;
 use crate::history::segments::{LogPoint, SegmentId, Segments};
 use crate::target::ListedObject;
 
+/// The tail segments that a restore can replay after a backup.
 #[derive(Clone, Debug)]
 pub struct RestorableTail {
-    /// The backup that it continues.
+    /// The backup that the tail continues.
     pub base: ExistingBackup,
-    /// The pieces up to the first lost one, each as an increment of the one before.
+    /// The tail segments up to the first lost one, each as an increment of the one before.
     pub segments: Vec<ExistingBackup>,
-    /// The revision that the tail had reached, if a piece is lost.
+    /// The revision that the tail had reached, if a tail segment is lost.
     pub hole: Option<i64>,
 }
 
 impl RestorableTail {
-    /// The last restore point.
+    /// Returns the last restore point: the last tail segment, or the backup if there is none.
     pub fn end(&self) -> &ExistingBackup {
         self.segments.last().unwrap_or(&self.base)
     }
 }
 
-/// `restorable` is sorted by id. `was_completed` tells a corrupt piece from an unfinished one.
+/// Returns the tail of each branch that has a tail segment after its most advanced backup, or has lost one.
+///
+/// `restorable` is sorted by id. `was_completed` returns true for the id of an incomplete object that was once
+/// complete, and false for an unfinished upload.
 pub(crate) fn tails(
     objects: &[ListedObject],
     restorable: &[ExistingBackup],
     was_completed: &dyn Fn(&str) -> bool,
 ) -> Vec<RestorableTail> {
-    let mut bases: BTreeMap<u64, &ExistingBackup> = BTreeMap::new();
-    for backup in restorable {
-        let base = bases.entry(backup.branch).or_insert(backup);
-        *base = std::cmp::max_by_key(*base, backup, |backup| backup.order());
-    }
-    let all = Segments::of(objects);
-    let corrupt = Vec::from_iter(objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)));
-    let tail_after = |base: &ExistingBackup| {
-        let start = LogPoint::at_end_of(objects.iter().find(|object| object.meta.id == base.id)?);
-        let (found, mut segments) = (all.after(base.branch, start), Vec::<ExistingBackup>::new());
+    let all_segments = Segments::of(objects);
+    let lost: Vec<&ListedObject> =
+        objects.iter().filter(|object| !object.is_complete && was_completed(&object.meta.id)).collect();
+
+    let mut tails = Vec::new();
+    for base in most_advanced_by_branch(restorable).into_values() {
+        let Some(base_object) = objects.iter().find(|object| object.meta.id == base.id) else { continue };
+        let found = all_segments.after(base.branch, LogPoint::at_end_of(base_object));
+
+        let mut tail = RestorableTail { base: base.clone(), segments: Vec::new(), hole: None };
         for segment in found.segments {
-            segments.push(segment.as_increment_of(&segments.last().unwrap_or(base).id));
+            let increment = segment.as_increment_of(&tail.end().id);
+            tail.segments.push(increment);
         }
-        let end = segments.last().unwrap_or(base);
-        let corrupt = corrupt.iter().filter_map(|object| revision_after(object, end, restorable));
-        let hole = corrupt.chain(found.stranded.map(|segment| segment.revision)).max();
-        (hole.is_some() || !segments.is_empty()).then(|| RestorableTail { base: base.clone(), segments, hole })
-    };
-    bases.into_values().filter_map(tail_after).collect()
+
+        // An incomplete segment shows a hole, and so does a complete one that nothing leads to.
+        let lost_revision = lost.iter().filter_map(|object| revision_beyond(object, tail.end(), restorable)).max();
+        let stranded_revision = found.stranded.map(|segment| segment.revision);
+        tail.hole = lost_revision.max(stranded_revision);
+
+        if tail.hole.is_some() || !tail.segments.is_empty() {
+            tails.push(tail);
+        }
+    }
+    tails
 }
 
-/// The revision of a corrupt piece, if it would have continued after `end`.
-fn revision_after(segment: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
-    let name = SegmentId::parse(&segment.meta.id)?;
-    // Without its metadata, it belongs to the branch that was backed up last before it.
-    let before = || restorable.iter().rfind(|backup| backup.taken_ms <= name.taken_ms).map(|backup| backup.branch);
-    let branch = BackupOrigin::of(&segment.meta).map(|origin| origin.branch).or_else(before)?;
-    (branch == end.branch && name.revision.0 > end.revision).then_some(name.revision.0)
+/// Maps the id of each branch to its backup that reaches furthest.
+fn most_advanced_by_branch(backups: &[ExistingBackup]) -> BTreeMap<u64, &ExistingBackup> {
+    let mut by_branch: BTreeMap<u64, &ExistingBackup> = BTreeMap::new();
+    for backup in backups {
+        let most_advanced = by_branch.entry(backup.branch).or_insert(backup);
+        if backup.order() >= most_advanced.order() {
+            *most_advanced = backup;
+        }
+    }
+    by_branch
+}
+
+/// Returns the revision of an incomplete tail segment that would have continued the branch of `end` beyond it. Returns
+/// `None` for any other object.
+fn revision_beyond(object: &ListedObject, end: &ExistingBackup, restorable: &[ExistingBackup]) -> Option<i64> {
+    let segment = SegmentId::parse(&object.meta.id)?;
+    let branch = match BackupOrigin::of(&object.meta) {
+        Some(origin) => origin.branch,
+        // Without its metadata, the segment belongs to the branch that was backed up last before it.
+        None => restorable.iter().rfind(|backup| backup.taken_ms <= segment.taken_ms)?.branch,
+    };
+
+    let revision = segment.revision.0;
+    if branch == end.branch && revision > end.revision { Some(revision) } else { None }
 }

@@ -6,8 +6,8 @@
 //! DIR/ID.part/           a backup that was never finished, or one that is being removed
 //! ```
 //!
-//! A backup is renamed into place once all of it is on disk, so a complete backup never lacks a part. If the disk loses
-//! a part later, the backup is listed as incomplete. Everything else in the directory is left alone.
+//! A backup is renamed into place once all of it is on disk, so a complete backup always has both files. If a file
+//! is later missing or truncated, the backup is listed as incomplete. Everything else in the directory is left alone.
 
 pub(crate) mod cache;
 
@@ -33,9 +33,10 @@ const PART_SUFFIX: &str = ".part";
 /// The largest `meta.json` that is read. A normal one has a few hundred bytes.
 pub(crate) const META_BYTES_MAX: u64 = 16 << 10;
 
+/// A directory that stores each backup in a folder of its own.
 pub(crate) struct DirectoryTarget {
     path: PathBuf,
-    /// Empty on a member, which must not delete the backups of a plugin.
+    /// The backups in the layout of plugins. Empty on a member, which must not delete those.
     blobs: Blobs,
 }
 
@@ -54,58 +55,86 @@ pub(crate) struct MetaFile {
 }
 
 impl MetaFile {
+    /// Describes a backup that was just written, and sets the checksum.
+    fn new(meta: ObjectMeta, bytes: u64, sha256: &[u8; 32]) -> Self {
+        let mut meta_file = Self {
+            base: meta.base,
+            revision: meta.revision,
+            raft_index: meta.raft_index,
+            cluster: format!("{:x}", meta.cluster),
+            format: meta.format,
+            bytes,
+            sha256: kuorum_base::hex(sha256),
+            crc: 0,
+        };
+        meta_file.crc = crc32c::crc32c(&meta_file.to_json());
+        meta_file
+    }
+
     fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("numbers and strings always serialize")
     }
 
-    /// Parses `meta.json`. `None` if it is corrupt.
+    /// Parses the content of `meta.json`. Returns `None` if it is corrupt.
     pub(crate) fn read(text: &[u8]) -> Option<Self> {
         let mut meta_file: Self = serde_json::from_slice(text).ok()?;
-        let crc = std::mem::take(&mut meta_file.crc);
-        (crc32c::crc32c(&meta_file.to_json()) == crc).then_some(meta_file)
+
+        let stored_crc = meta_file.crc;
+        meta_file.crc = 0;
+        let actual_crc = crc32c::crc32c(&meta_file.to_json());
+        if actual_crc == stored_crc { Some(meta_file) } else { None }
     }
 
-    /// The backup that it describes, whose data file has `bytes`. `None` if it is corrupt.
-    pub(crate) fn into_object(self, id: &str, bytes: u64) -> Option<ListedObject> {
-        let Self { base, revision, raft_index, cluster, format, bytes: written, .. } = self;
-        let cluster = u64::from_str_radix(&cluster, 16).ok()?;
-        let meta =
-            ObjectMeta { id: id.to_owned(), base, revision, raft_index, cluster, size_hint_bytes: written, format };
-        Some(ListedObject { meta, bytes, is_complete: bytes == written })
+    /// Returns the listing entry of the backup that this file describes. The backup is incomplete unless `data_bytes`,
+    /// the size of its data file, is the recorded size. Returns `None` if the metadata is corrupt.
+    pub(crate) fn into_object(self, id: &str, data_bytes: u64) -> Option<ListedObject> {
+        let meta = ObjectMeta {
+            id: id.to_owned(),
+            base: self.base,
+            revision: self.revision,
+            raft_index: self.raft_index,
+            cluster: u64::from_str_radix(&self.cluster, 16).ok()?,
+            size_hint_bytes: self.bytes,
+            format: self.format,
+        };
+        Some(ListedObject { meta, bytes: data_bytes, is_complete: data_bytes == self.bytes })
     }
 }
 
 impl DirectoryTarget {
-    /// The directory need not exist until it is used.
+    /// Makes the target for a directory, which need not exist until it is used.
     pub(crate) fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), blobs: Blobs::new() }
     }
 
     /// Opens a directory to read it. It may also have backups in [the layout of plugins](blobs).
     pub(crate) fn for_reading(path: &Path) -> Result<Self, TargetError> {
-        Ok(Self { path: path.to_owned(), blobs: blobs::list(path).map_err(io_error(path))? })
+        let blobs = blobs::list(path).map_err(io_error(path))?;
+        Ok(Self { path: path.to_owned(), blobs })
     }
 
-    /// Whether this backup was ever completed. The disk may have lost a part of it since.
+    /// Returns true if this backup was ever completed. One of its files may be missing or truncated by now.
     pub(crate) fn was_completed(&self, id: &str) -> bool {
-        self.path_of(id).is_ok_and(|final_path| final_path.exists())
+        self.folder_of(id).is_ok_and(|folder| folder.exists())
     }
 
-    /// The data file of a complete backup.
+    /// Returns the path of a complete backup's data file, which may not exist. Fails if the id is not valid.
     pub(crate) fn file(&self, id: &str) -> Result<PathBuf, TargetError> {
         match self.blobs.get(id) {
             Some((_, file)) => Ok(file.clone()),
-            None => Ok(self.path_of(id)?.join(DATA_FILE)),
+            None => Ok(self.folder_of(id)?.join(DATA_FILE)),
         }
     }
 
+    /// Opens the data file of a backup. Unlike that of [`Target::open`], the download does not borrow the target.
     pub(crate) fn download(&self, id: &str) -> Result<Box<dyn Download>, TargetError> {
-        let data = self.file(id)?;
-        let file = files::named::open(&data).map_err(io_error(&data))?;
-        Ok(Box::new(DirectoryDownload { file, path: data }))
+        let path = self.file(id)?;
+        let file = files::named::open(&path).map_err(io_error(&path))?;
+        Ok(Box::new(DirectoryDownload { file, path }))
     }
 
-    fn path_of(&self, id: &str) -> Result<PathBuf, TargetError> {
+    /// Returns the folder that a backup has once it is complete. Fails if the id is not valid.
+    fn folder_of(&self, id: &str) -> Result<PathBuf, TargetError> {
         check_id(id)?;
         if id.ends_with(PART_SUFFIX) {
             return Err(TargetError::Permanent(format!("{id} names a backup that was never finished")));
@@ -113,16 +142,22 @@ impl DirectoryTarget {
         Ok(self.path.join(id))
     }
 
+    /// Makes the renames in the directory durable.
     fn sync(&self) -> Result<(), TargetError> {
-        File::open(&self.path).and_then(|dir| dir.sync_all()).map_err(io_error(&self.path))
+        let dir = File::open(&self.path).map_err(io_error(&self.path))?;
+        dir.sync_all().map_err(io_error(&self.path))
     }
 
-    /// The newest `max` names in the directory. Names that are no backup ids are dropped first.
-    fn names(&self, max: usize) -> Result<BTreeSet<(bool, String)>, TargetError> {
+    /// Returns at most `max` names in the directory. Each comes after a flag that is true for the id of a backup, a
+    /// marker or a tail segment. If there are more, the other names are dropped first, and then the oldest ids.
+    fn newest_names(&self, max: usize) -> Result<BTreeSet<(bool, String)>, TargetError> {
         let mut names: BTreeSet<_> = self.blobs.keys().map(|id| (true, id.clone())).collect();
         for entry in fs::read_dir(&self.path).map_err(io_error(&self.path))? {
-            let Ok(name) = entry.map_err(io_error(&self.path))?.file_name().into_string() else { continue };
-            names.insert((is_own_id(name.strip_suffix(PART_SUFFIX).unwrap_or(&name)), name));
+            let entry = entry.map_err(io_error(&self.path))?;
+            let Ok(name) = entry.file_name().into_string() else { continue };
+
+            let id = name.strip_suffix(PART_SUFFIX).unwrap_or(&name);
+            names.insert((is_own_id(id), name));
             if names.len() > max {
                 names.pop_first();
             }
@@ -130,79 +165,114 @@ impl DirectoryTarget {
         Ok(names)
     }
 
-    /// Lists the directory. `read` gives the [`object`](Self::object) for a name.
+    /// Lists the directory, sorted by id. `read_entry` returns the [`object`](Self::object) for a name.
     fn list_by(
         &self,
-        mut read: impl FnMut(&str) -> Result<Option<ListedObject>, TargetError>,
+        mut read_entry: impl FnMut(&str) -> Result<Option<ListedObject>, TargetError>,
     ) -> Result<Vec<ListedObject>, TargetError> {
         let mut objects = Vec::new();
-        for (is_known, name) in self.names(LISTED_MAX)? {
-            match read(&name) {
-                // An unrelated entry that this process may not read.
-                Err(_) if !is_known => {}
-                found => objects.extend(found?),
+        for (is_own, name) in self.newest_names(LISTED_MAX)? {
+            match read_entry(&name) {
+                Ok(Some(object)) => objects.push(object),
+                Err(error) if is_own => return Err(error),
+                // The entry is unrelated, and this process may have no permission to read it.
+                Ok(None) | Err(_) => {}
             }
         }
+
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
         Ok(objects)
     }
 
-    /// Reads a directory entry by name: a backup's id, with `.part` if it is unfinished. `None` if it is no backup.
+    /// Reads the directory entry with this name: a backup's id, with `.part` if the backup is unfinished. Returns
+    /// `None` if the entry is not a backup.
     pub(crate) fn object(&self, name: &str) -> Result<Option<ListedObject>, TargetError> {
         if let Some((object, _)) = self.blobs.get(name) {
             return Ok(Some(object.clone()));
         }
-        let (id, is_complete) = name.strip_suffix(PART_SUFFIX).map_or((name, true), |id| (id, false));
+        let id = name.strip_suffix(PART_SUFFIX).unwrap_or(name);
         if check_id(id).is_err() {
             return Ok(None);
         }
-        let dir = self.path.join(name);
-        // Other errors must not pass for a missing file, or backups that are only unreachable would be deleted.
-        let bytes = match fs::metadata(dir.join(DATA_FILE)) {
+
+        let folder = self.path.join(name);
+        let data_bytes = match fs::metadata(folder.join(DATA_FILE)) {
             Ok(file) => file.len(),
             Err(error) if is_missing(&error) => 0,
-            Err(error) => return Err(io_error(&dir)(error)),
+            // This must not pass for a missing file, or backups that are only unreachable would be deleted.
+            Err(error) => return Err(io_error(&folder)(error)),
         };
-        let unknown = || ObjectMeta { id: id.to_owned(), size_hint_bytes: bytes, ..ObjectMeta::default() };
-        if !is_complete {
-            return Ok(Some(ListedObject { meta: unknown(), bytes, is_complete }));
+        if name.ends_with(PART_SUFFIX) {
+            return Ok(Some(without_metadata(id, data_bytes)));
         }
-        let mut text = Vec::new();
-        let file = files::named::open(&dir.join(META_FILE));
-        match file.and_then(|file| file.take(META_BYTES_MAX).read_to_end(&mut text)) {
-            Ok(_) => {}
+
+        let text = match read_meta_file(&folder) {
+            Ok(text) => text,
             // The disk has lost this backup's metadata.
-            Err(error) if is_missing(&error) && is_own_id(id) && dir.is_dir() => {}
-            // An unrelated directory, or a backup that is being removed.
+            Err(error) if is_missing(&error) && is_own_id(id) && folder.is_dir() => {
+                return Ok(Some(without_metadata(id, data_bytes)));
+            }
+            // This is an unrelated directory, or a backup that is being removed.
             Err(error) if is_missing(&error) => return Ok(None),
-            Err(error) => return Err(io_error(&dir)(error)),
+            Err(error) => return Err(io_error(&folder)(error)),
+        };
+        let described = MetaFile::read(&text).and_then(|meta_file| meta_file.into_object(id, data_bytes));
+        Ok(Some(described.unwrap_or_else(|| without_metadata(id, data_bytes))))
+    }
+
+    /// Fails if the disk has too little free space for a backup of this size.
+    fn check_disk_space(&self, needed_bytes: u64) -> Result<(), TargetError> {
+        let free_bytes = disk_reserve::available_bytes(&self.path);
+        if needed_bytes <= free_bytes {
+            return Ok(());
         }
-        let described = MetaFile::read(&text).and_then(|meta_file| meta_file.into_object(id, bytes));
-        Ok(Some(described.unwrap_or_else(|| ListedObject { meta: unknown(), bytes, is_complete: false })))
+
+        let needed_mib = needed_bytes.div_ceil(1 << 20);
+        let free_mib = free_bytes >> 20;
+        let text = format!("No space left for a backup of {needed_mib} MiB: {free_mib} MiB can be used");
+        Err(io_error(&self.path)(io::Error::new(io::ErrorKind::StorageFull, text)))
+    }
+
+    /// Deletes the folder of an unfinished backup. A folder that is gone already is not an error.
+    fn remove_unfinished(&self, part: &Path) -> Result<(), TargetError> {
+        self.assert_is_own_part(part);
+        ignore_not_found(removal::remove_dir_all(part)).map_err(io_error(part))
+    }
+
+    /// Panics unless `part` is an `ID.part` entry of this directory. Nothing else is ever deleted with its content.
+    fn assert_is_own_part(&self, part: &Path) {
+        let is_entry = part.parent() == Some(self.path.as_path());
+        let has_suffix = part.as_os_str().as_encoded_bytes().ends_with(PART_SUFFIX.as_bytes());
+        assert!(
+            is_entry && has_suffix,
+            "{} would be deleted, but it is not a {PART_SUFFIX} folder in {}",
+            part.display(),
+            self.path.display()
+        );
     }
 }
 
 impl Target for DirectoryTarget {
     fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
-        let final_path = self.path_of(&meta.id)?;
+        let final_path = self.folder_of(&meta.id)?;
         if final_path.exists() {
             return Err(TargetError::Permanent(format!("{} exists already", final_path.display())));
         }
-        let free_bytes = disk_reserve::available_bytes(&self.path);
-        if meta.size_hint_bytes > free_bytes {
-            let (needed_mib, free_mib) = (meta.size_hint_bytes.div_ceil(1 << 20), free_bytes >> 20);
-            let text = format!("No space left for a backup of {needed_mib} MiB: {free_mib} MiB can be used");
-            return Err(io_error(&self.path)(io::Error::new(io::ErrorKind::StorageFull, text)));
-        }
-        let part = part_path(&final_path);
+        self.check_disk_space(meta.size_hint_bytes)?;
+
         // Other users must not read the files, since they hold all keys and values.
+        let part = part_path(&final_path);
         DirBuilder::new().mode(0o700).create(&part).map_err(io_error(&part))?;
-        let data = part.join(DATA_FILE);
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&data).map_err(|error| {
-            // An empty directory would block the next attempt.
-            fs::remove_dir(&part).ok();
-            io_error(&data)(error)
-        })?;
+        let data_path = part.join(DATA_FILE);
+        let file = match create_private_file(&data_path) {
+            Ok(file) => file,
+            Err(error) => {
+                // An empty directory would block the next attempt.
+                fs::remove_dir(&part).ok();
+                return Err(io_error(&data_path)(error));
+            }
+        };
+
         Ok(Box::new(DirectoryUpload {
             directory: self,
             final_path,
@@ -222,27 +292,36 @@ impl Target for DirectoryTarget {
         self.download(id)
     }
 
-    /// The SHA-256 that `meta.json` has for a backup, in hex. The layout of plugins stores none.
+    /// Returns the SHA-256 that `meta.json` has for a backup, in hex. Returns `None` if that file is unusable.
     fn recorded_hash(&self, id: &str) -> Option<String> {
-        let dir = self.path_of(id).ok().filter(|_| !self.blobs.contains_key(id))?;
-        let mut text = Vec::new();
-        files::named::open(&dir.join(META_FILE)).ok()?.take(META_BYTES_MAX).read_to_end(&mut text).ok()?;
+        // The layout of plugins stores no hash.
+        if self.blobs.contains_key(id) {
+            return None;
+        }
+
+        let folder = self.folder_of(id).ok()?;
+        let text = read_meta_file(&folder).ok()?;
         Some(MetaFile::read(&text)?.sha256)
     }
 
     fn remove(&mut self, id: &str) -> Result<(), TargetError> {
-        let final_path = self.path_of(id)?;
+        let final_path = self.folder_of(id)?;
         let part = part_path(&final_path);
+
+        // Rename first, so that a crash leaves an unfinished backup, and not one that seems to have lost a file.
         if final_path.exists() {
-            remove_all(&part)?;
+            self.remove_unfinished(&part)?;
             fs::rename(&final_path, &part).map_err(io_error(&final_path))?;
             self.sync()?;
         }
+
         // Unlink the files without truncating them, so that a copy in progress still reads the whole backup.
+        self.assert_is_own_part(&part);
         ignore_not_found(fs::remove_dir_all(&part)).map_err(io_error(&part))
     }
 }
 
+/// A backup that is being written into the folder `part`, which is renamed to `final_path` at the end.
 struct DirectoryUpload<'a> {
     directory: &'a DirectoryTarget,
     final_path: PathBuf,
@@ -255,44 +334,50 @@ struct DirectoryUpload<'a> {
 
 impl Upload for DirectoryUpload<'_> {
     fn write(&mut self, chunk: &[u8]) -> Result<(), TargetError> {
+        let chunk_bytes = chunk.len() as u64;
         // If the backup disk is not mounted, these writes go to the store's disk.
-        disk_reserve::check(&self.part, chunk.len() as u64).map_err(io_error(&self.part))?;
+        disk_reserve::check(&self.part, chunk_bytes).map_err(io_error(&self.part))?;
+
         self.file.write_all(chunk).map_err(io_error(&self.part))?;
-        self.bytes += chunk.len() as u64;
-        self.write_behind.add(chunk.len() as u64, &self.file).map_err(io_error(&self.part))
+        self.bytes += chunk_bytes;
+        self.write_behind.add(chunk_bytes, &self.file).map_err(io_error(&self.part))
     }
 
     fn finish(self: Box<Self>, sha256: [u8; 32]) -> Result<UploadReceipt, TargetError> {
         let DirectoryUpload { directory, final_path, part, file, bytes, meta, .. } = *self;
-        let ObjectMeta { base, revision, raft_index, cluster, format, .. } = meta;
-        let sha256 = kuorum_base::hex(&sha256);
-        let cluster = format!("{cluster:x}");
-        let mut meta_file = MetaFile { base, revision, raft_index, cluster, format, bytes, sha256, crc: 0 };
-        meta_file.crc = crc32c::crc32c(&meta_file.to_json());
-        let text = meta_file.to_json();
-        let write_all = || {
-            file.sync_all()?;
-            // SMB refuses to rename a directory while a file in it is open.
-            drop(file);
-            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(part.join(META_FILE))?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            drop(file);
-            File::open(&part)?.sync_all()?;
-            fs::rename(&part, &final_path)
-        };
-        // Best effort, as in `abort`.
-        write_all().inspect_err(|_| drop(remove_all(&part))).map_err(io_error(&part))?;
+        let meta_file = MetaFile::new(meta, bytes, &sha256);
+
+        if let Err(error) = sync_and_rename(file, &meta_file, &part, &final_path) {
+            // Best effort, as in `abort`.
+            directory.remove_unfinished(&part).ok();
+            return Err(io_error(&part)(error));
+        }
         directory.sync()?;
         Ok(UploadReceipt { bytes, location: final_path.display().to_string() })
     }
 
     fn abort(self: Box<Self>) {
         // Best effort. A leftover is listed as incomplete, and removed later.
-        remove_all(&self.part).ok();
+        self.directory.remove_unfinished(&self.part).ok();
     }
 }
 
+/// Writes `meta.json` into the folder `part`, syncs both files and the folder, and renames the folder to `final_path`.
+fn sync_and_rename(data_file: File, meta_file: &MetaFile, part: &Path, final_path: &Path) -> io::Result<()> {
+    data_file.sync_all()?;
+    // SMB refuses to rename a directory while a file in it is open.
+    drop(data_file);
+
+    let mut file = create_private_file(&part.join(META_FILE))?;
+    file.write_all(&meta_file.to_json())?;
+    file.sync_all()?;
+    drop(file);
+
+    File::open(part)?.sync_all()?;
+    fs::rename(part, final_path)
+}
+
+/// The open data file of a backup.
 struct DirectoryDownload {
     file: File,
     path: PathBuf,
@@ -307,25 +392,41 @@ impl Download for DirectoryDownload {
     }
 }
 
-/// Whether there is no such file. A file in place of a directory, or a pipe in place of a file, is not ours and counts
-/// as missing.
+/// Returns the listing entry of an incomplete backup of which only the id and the size are known.
+pub(crate) fn without_metadata(id: &str, bytes: u64) -> ListedObject {
+    let meta = ObjectMeta { id: id.to_owned(), size_hint_bytes: bytes, ..ObjectMeta::default() };
+    ListedObject { meta, bytes, is_complete: false }
+}
+
+/// Reads the `meta.json` in a backup's folder, up to [`META_BYTES_MAX`].
+fn read_meta_file(folder: &Path) -> io::Result<Vec<u8>> {
+    let file = files::named::open(&folder.join(META_FILE))?;
+    let mut text = Vec::new();
+    file.take(META_BYTES_MAX).read_to_end(&mut text)?;
+    Ok(text)
+}
+
+/// Creates a file that only its owner can read and write. Fails if the file exists.
+fn create_private_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Returns true if an error means that there is no such file. A file in place of a directory, or a pipe in place of a
+/// file, is not ours and counts as missing.
 fn is_missing(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, NotADirectory, NotFound};
     matches!(error.kind(), NotFound | NotADirectory | InvalidInput)
 }
 
+/// Returns the path that a backup's folder has while the backup is written or removed.
 fn part_path(final_path: &Path) -> PathBuf {
     let mut part = final_path.as_os_str().to_owned();
     part.push(PART_SUFFIX);
     part.into()
 }
 
-/// Removes an unfinished backup.
-fn remove_all(part: &Path) -> Result<(), TargetError> {
-    ignore_not_found(removal::remove_dir_all(part)).map_err(io_error(part))
-}
-
-/// Adds the path to an I/O error. All are transient: the disk may get free space, or be mounted again.
+/// Returns a function that adds the path to an I/O error. All such errors are transient: the disk may get free space,
+/// or be mounted again.
 fn io_error(path: &Path) -> impl Fn(io::Error) -> TargetError {
     move |error| TargetError::Transient { text: format!("{}: {error}", path.display()), retry_ms: 0 }
 }
@@ -392,7 +493,7 @@ mod tests {
             target.begin(&meta(id)).unwrap().finish([1; 32]).unwrap();
         }
         assert_eq!(target.list().unwrap().len(), 3);
-        let names: Vec<String> = target.names(2).unwrap().into_iter().map(|(_, name)| name).collect();
+        let names: Vec<String> = target.newest_names(2).unwrap().into_iter().map(|(_, name)| name).collect();
         assert_eq!(names, ids[1..]);
     }
 
@@ -405,12 +506,12 @@ mod tests {
         }
         let meta_file = dir.path().join("one").join(META_FILE);
         let intact = fs::read(&meta_file).unwrap();
-        for final_path in 0..intact.len() * 8 {
+        for bit in 0..intact.len() * 8 {
             let mut flipped = intact.clone();
-            flipped[final_path / 8] ^= 1 << (final_path % 8);
+            flipped[bit / 8] ^= 1 << (bit % 8);
             fs::write(&meta_file, flipped).unwrap();
             let complete: Vec<bool> = target.list().unwrap().iter().map(|object| object.is_complete).collect();
-            assert_eq!(complete, [false, true], "bit {final_path}");
+            assert_eq!(complete, [false, true], "bit {bit}");
         }
         assert!(target.was_completed("one") && !target.was_completed("three"));
     }
@@ -461,7 +562,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_without_metadata_is_listed_as_corrupt() {
+    fn a_backup_without_metadata_is_listed_as_incomplete() {
         use kuorum_policy::backup_id::{BackupId, BackupKind};
         use kuorum_store::mvcc::revision::Revision;
         let dir = tempfile::tempdir().unwrap();

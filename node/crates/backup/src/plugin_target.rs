@@ -14,20 +14,25 @@ use crate::target::{
 };
 
 /// The longest format string accepted from a plugin.
-const TEXT_CHARS_MAX: usize = 256;
+const FORMAT_BYTES_MAX: usize = 256;
 
+/// A backup target whose storage is behind a plugin.
 pub struct PluginTarget {
     prepared: PreparedPlugin,
+    /// One instance of the plugin for a series of removals, see [`Target::expect_removals`].
     remover: Option<PluginRemover>,
+    /// The number of HTTP requests that the last listing took.
     listing_requests: u32,
 }
 
+/// An upload to a plugin, and the bytes that it has taken so far.
 struct CountedUpload {
     plugin: PluginLabel,
     bytes: u64,
     upload: PluginUpload,
 }
 
+/// A download from a plugin, whose errors name the plugin.
 struct NamedDownload {
     plugin: PluginLabel,
     download: PluginDownload,
@@ -38,17 +43,21 @@ struct NamedDownload {
 struct PluginLabel(String);
 
 impl PluginLabel {
+    /// Converts a failure of the plugin. The error is transient unless the plugin has called it permanent.
     fn error(&self, failure: &PluginFailure) -> TargetError {
-        let (text, retry_ms) = match failure {
-            PluginFailure::Permanent(text) => return TargetError::Permanent(format!("{}: {text}", self.0)),
-            PluginFailure::Transient { text, retry_ms } => (text.clone(), *retry_ms),
-            other => (other.to_string(), 0),
-        };
-        TargetError::Transient { text: format!("{}: {text}", self.0), retry_ms }
+        let plugin = &self.0;
+        match failure {
+            PluginFailure::Permanent(text) => TargetError::Permanent(format!("{plugin}: {text}")),
+            PluginFailure::Transient { text, retry_ms } => {
+                TargetError::Transient { text: format!("{plugin}: {text}"), retry_ms: *retry_ms }
+            }
+            other => TargetError::Transient { text: format!("{plugin}: {other}"), retry_ms: 0 },
+        }
     }
 }
 
 impl PluginTarget {
+    /// Makes the target for a plugin that exports `backup-target`.
     pub fn new(prepared: PreparedPlugin) -> Self {
         Self { prepared, remover: None, listing_requests: 0 }
     }
@@ -61,6 +70,7 @@ impl PluginTarget {
 impl Target for PluginTarget {
     fn begin(&mut self, meta: &ObjectMeta) -> Result<Box<dyn Upload + '_>, TargetError> {
         check_id(&meta.id)?;
+
         let plugin = self.label();
         let upload = self.prepared.begin_backup(BackupMeta {
             id: &meta.id,
@@ -79,17 +89,15 @@ impl Target for PluginTarget {
         let plugin = self.label();
         let listed = self.prepared.list_backups().map_err(|failure| plugin.error(&failure))?;
         self.listing_requests = listed.requests;
-        let mut objects: Vec<ListedObject> = listed.backups.into_iter().filter_map(object).collect();
-        folders::join(&self.prepared, &mut objects)?;
+
+        let mut objects: Vec<ListedObject> = listed.backups.into_iter().filter_map(checked_object).collect();
+        folders::replace_files_by_backups(&self.prepared, &mut objects)?;
         objects.sort_by(|one, other| one.meta.id.cmp(&other.meta.id));
-        // A server may repeat a part of its listing. If two entries with one id differ, a download could return either,
-        // so the backup counts as unfinished.
-        objects.dedup_by(|later, earlier| {
-            let is_duplicate = later.meta.id == earlier.meta.id;
-            earlier.is_complete &= !is_duplicate || later == earlier;
-            is_duplicate
-        });
-        objects.drain(..objects.len().saturating_sub(LISTED_MAX));
+        let mut objects = without_duplicates(objects);
+
+        // Only the newest objects are listed.
+        let excess = objects.len().saturating_sub(LISTED_MAX);
+        objects.drain(..excess);
         Ok(objects)
     }
 
@@ -106,7 +114,11 @@ impl Target for PluginTarget {
             Some(remover) => remover.remove(id),
             None => self.prepared.remove_backup(id),
         };
-        self.remover.take_if(|_| removed.is_err());
+
+        // After a failure, each removal starts an instance of its own again.
+        if removed.is_err() {
+            self.remover = None;
+        }
         removed.map_err(|failure| self.label().error(&failure))
     }
 
@@ -128,25 +140,42 @@ impl Target for PluginTarget {
     }
 }
 
-/// Converts an entry of a plugin's listing. `None` if it can't be one of our backups.
-fn object(listed: ListedBackup) -> Option<ListedObject> {
+/// Converts an entry of a plugin's listing. Returns `None` if it can't be one of our backups.
+fn checked_object(listed: ListedBackup) -> Option<ListedObject> {
     let ListedBackup { meta, bytes, complete } = listed;
-    let is_valid = check_id(&meta.id).is_ok()
-        && meta.base.as_ref().is_none_or(|base| check_id(base).is_ok())
-        && meta.format.len() <= TEXT_CHARS_MAX;
-    is_valid.then_some(ListedObject {
-        meta: ObjectMeta {
-            id: meta.id,
-            base: meta.base,
-            revision: meta.revision,
-            raft_index: meta.raft_index,
-            cluster: meta.cluster,
-            size_hint_bytes: meta.size_hint_bytes,
-            format: meta.format,
-        },
-        bytes,
-        is_complete: complete,
-    })
+    let has_valid_id = check_id(&meta.id).is_ok();
+    let has_valid_base = meta.base.as_ref().is_none_or(|base| check_id(base).is_ok());
+    if !has_valid_id || !has_valid_base || meta.format.len() > FORMAT_BYTES_MAX {
+        return None;
+    }
+
+    let meta = ObjectMeta {
+        id: meta.id,
+        base: meta.base,
+        revision: meta.revision,
+        raft_index: meta.raft_index,
+        cluster: meta.cluster,
+        size_hint_bytes: meta.size_hint_bytes,
+        format: meta.format,
+    };
+    Some(ListedObject { meta, bytes, is_complete: complete })
+}
+
+/// Keeps the first entry of each id in a listing that is sorted by id. A server may repeat a part of its listing.
+fn without_duplicates(sorted: Vec<ListedObject>) -> Vec<ListedObject> {
+    let mut unique: Vec<ListedObject> = Vec::with_capacity(sorted.len());
+    for object in sorted {
+        match unique.last_mut() {
+            Some(first) if first.meta.id == object.meta.id => {
+                // If the two entries differ, a download could return either. So the backup counts as unfinished.
+                if *first != object {
+                    first.is_complete = false;
+                }
+            }
+            _ => unique.push(object),
+        }
+    }
+    unique
 }
 
 impl Upload for CountedUpload {
@@ -163,7 +192,7 @@ impl Upload for CountedUpload {
     }
 
     fn abort(self: Box<Self>) {
-        // The plugin is told when the upload is dropped.
+        // Dropping the upload calls the plugin's `abort`.
     }
 }
 

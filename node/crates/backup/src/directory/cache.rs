@@ -1,7 +1,7 @@
 //! The complete backups of a directory's last listing, so that the next one need not read their metadata again.
 //!
 //! Each listing reads all names, and so notices at once that a backup is gone. A change of the files inside a backup
-//! takes a `stat` to notice. Each listing does that for the newest backups, and for the next part of the others.
+//! takes a `stat` to notice. Each listing does that for the newest backups, and for the next group of the others.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,71 +11,95 @@ use std::path::Path;
 use super::{DATA_FILE, DirectoryTarget, META_FILE};
 use crate::target::{ListedObject, TargetError};
 
+/// The number of newest backups whose files each listing checks.
 const NEWEST_CHECKED: usize = 64;
-/// The backups in one part. Parts are larger if there would be more than [`PARTS_MAX`].
-const PART_BACKUPS: usize = 128;
-const PARTS_MAX: usize = 32;
+/// The backups in one group. Groups are larger if there would be more than [`GROUPS_MAX`].
+const GROUP_BACKUPS: usize = 128;
+const GROUPS_MAX: usize = 32;
 
-/// It is no larger than a listing.
+/// The complete backups of the last listing. The cache is no larger than a listing.
 #[derive(Default)]
 pub(crate) struct ListingCache {
     backups: BTreeMap<String, CachedBackup>,
+    /// The number of listings so far. It selects the group that is checked next.
     listings: usize,
 }
 
 struct CachedBackup {
     object: ListedObject,
-    version: [FileVersion; 2],
+    /// The versions of its data file and of its metadata, from before the metadata was read.
+    versions: [FileVersion; 2],
 }
 
+/// The attributes of a file that change when it is written or replaced.
 #[derive(PartialEq)]
 struct FileVersion {
     inode: u64,
     bytes: u64,
+    /// Seconds and nanoseconds.
     ctime: (i64, i64),
 }
 
 impl ListingCache {
+    /// Lists the directory, and reads the metadata only of the backups that are not cached.
     pub(crate) fn list(&mut self, target: &DirectoryTarget) -> Result<Vec<ListedObject>, TargetError> {
-        if self.has_changed(&target.path) {
+        if self.finds_changed_files(&target.path) {
             // The cause may have hit other backups too.
             self.backups.clear();
         }
         self.listings = self.listings.wrapping_add(1);
 
-        let mut before = std::mem::take(&mut self.backups);
-        target.list_by(|name| {
-            if let Some((name, cached)) = before.remove_entry(name) {
+        // Only the backups that are still listed return to the cache.
+        let mut previous = std::mem::take(&mut self.backups);
+        target.list_by(|name| match previous.remove_entry(name) {
+            Some((name, cached)) => {
                 let object = cached.object.clone();
                 self.backups.insert(name, cached);
-                return Ok(Some(object));
+                Ok(Some(object))
             }
-            // The version comes first, so that a change during the read is noticed later.
-            let version = version_of(&target.path.join(name));
-            let Some(object) = target.object(name)? else { return Ok(None) };
-            if let Some(version) = version.filter(|_| object.is_complete) {
-                self.backups.insert(name.to_owned(), CachedBackup { object: object.clone(), version });
-            }
-            Ok(Some(object))
+            None => self.read_and_cache(target, name),
         })
     }
 
+    /// Drops a backup from the cache, so that the next listing reads its metadata again.
     pub(crate) fn forget(&mut self, id: &str) {
         self.backups.remove(id);
     }
 
-    /// Whether the files have changed in one of the backups whose turn it is.
-    fn has_changed(&self, dir: &Path) -> bool {
-        let parts = self.backups.len().div_ceil(PART_BACKUPS).clamp(1, PARTS_MAX);
-        let first_new = self.backups.len().saturating_sub(NEWEST_CHECKED);
+    /// Reads a directory entry, and caches it if it is a complete backup. Returns `None` if it is not a backup.
+    fn read_and_cache(&mut self, target: &DirectoryTarget, name: &str) -> Result<Option<ListedObject>, TargetError> {
+        // The versions come first, so that a change during the read is noticed later.
+        let versions = file_versions(&target.path.join(name));
+        let Some(object) = target.object(name)? else { return Ok(None) };
+
+        if object.is_complete
+            && let Some(versions) = versions
+        {
+            self.backups.insert(name.to_owned(), CachedBackup { object: object.clone(), versions });
+        }
+        Ok(Some(object))
+    }
+
+    /// Checks the files of the newest backups, and of the next group of the others. Returns true if a file has changed.
+    fn finds_changed_files(&self, dir: &Path) -> bool {
+        let groups = self.backups.len().div_ceil(GROUP_BACKUPS).clamp(1, GROUPS_MAX);
+        let due_group = self.listings % groups;
+        let first_of_newest = self.backups.len().saturating_sub(NEWEST_CHECKED);
+
         for (position, (id, cached)) in self.backups.iter().enumerate() {
-            // A position would shift as old backups expire.
-            let part = crc32c::crc32c(id.as_bytes()) as usize % parts;
-            if position < first_new && part != self.listings % parts {
+            // A hash selects the group, since a position would shift as old backups expire.
+            let group = crc32c::crc32c(id.as_bytes()) as usize % groups;
+            if position < first_of_newest && group != due_group {
                 continue;
             }
-            let path = dir.join(id);
-            if version_of(&path).as_ref() != Some(&cached.version) && !matches!(path.try_exists(), Ok(false)) {
+
+            let folder = dir.join(id);
+            if file_versions(&folder).as_ref() == Some(&cached.versions) {
+                continue;
+            }
+            // The deletion of a whole backup is normal, and the listing notices it.
+            let is_deleted = matches!(folder.try_exists(), Ok(false));
+            if !is_deleted {
                 return true;
             }
         }
@@ -83,12 +107,17 @@ impl ListingCache {
     }
 }
 
-fn version_of(backup: &Path) -> Option<[FileVersion; 2]> {
-    let of_file = |name| {
-        let file = fs::metadata(backup.join(name)).ok()?;
-        Some(FileVersion { inode: file.ino(), bytes: file.len(), ctime: (file.ctime(), file.ctime_nsec()) })
-    };
-    Some([of_file(DATA_FILE)?, of_file(META_FILE)?])
+/// Returns the versions of the two files in a backup's folder, or `None` if `stat` fails for one.
+fn file_versions(folder: &Path) -> Option<[FileVersion; 2]> {
+    let data = file_version(&folder.join(DATA_FILE))?;
+    let meta = file_version(&folder.join(META_FILE))?;
+    Some([data, meta])
+}
+
+/// Returns the version of a file, or `None` if `stat` fails.
+fn file_version(path: &Path) -> Option<FileVersion> {
+    let file = fs::metadata(path).ok()?;
+    Some(FileVersion { inode: file.ino(), bytes: file.len(), ctime: (file.ctime(), file.ctime_nsec()) })
 }
 
 #[cfg(test)]
@@ -96,7 +125,7 @@ mod tests {
     use super::*;
     use crate::target::{ObjectMeta, Target as _};
 
-    const COUNT: usize = 3 * PART_BACKUPS;
+    const COUNT: usize = 3 * GROUP_BACKUPS;
 
     #[test]
     fn a_listing_reads_no_known_metadata_and_still_finds_each_loss() {

@@ -11,7 +11,7 @@ use kuorum_state::policy::backup::{ExistingBackup, chain};
 
 use crate::decision::reading::{FlagStyle, NoRoute, Reading, RestorePoint, RestoreRequest, Route};
 use crate::directory::DirectoryTarget;
-pub(crate) use crate::history::listing::{complete_backups, markers, newest_chain, revoke_verification, total_bytes};
+pub(crate) use crate::history::listing::{complete_backups, newest_chain, revoke_verification, total_bytes};
 use crate::inventory::Inventory;
 use crate::plugin_target::folders;
 use crate::replay::BackupFiles;
@@ -22,7 +22,7 @@ use crate::target::{ListedObject, Target, TargetError};
 ///
 /// An incomplete backup counts as unfinished, unless others build on it or the listing marks it as corrupt.
 pub fn inventory_of(objects: &[ListedObject], cluster: Option<u64>) -> Inventory {
-    let corrupt = objects.iter().filter(|object| folders::is_corrupt(object));
+    let corrupt = objects.iter().filter(|object| folders::is_incomplete(object));
     let corrupt_ids: BTreeSet<&str> = corrupt.map(|object| object.meta.id.as_str()).collect();
     Inventory::new(objects, cluster, &|id| corrupt_ids.contains(id))
 }

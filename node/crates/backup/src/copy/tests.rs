@@ -130,7 +130,7 @@ impl Memory {
         self
     }
 
-    /// Adds the pieces between these entries.
+    /// Adds the tail segments between these entries.
     fn with_segments(mut self, ends: &[u64]) -> Self {
         ends.windows(2).for_each(|pair| self.add(segment(pair[0], pair[1]).meta));
         self
@@ -219,7 +219,7 @@ fn a_run_that_is_stopped_at_any_call_is_completed_by_the_next() {
 }
 
 #[test]
-fn a_damaged_copy_makes_way_only_for_a_sound_one() {
+fn a_corrupt_copy_is_replaced_only_by_an_intact_one() {
     let (mut source, mut destination) = (Memory::with("fi"), Memory::with("fi"));
     destination.bytes_of(0).pop();
     let corrupt = destination.clone();
@@ -245,14 +245,14 @@ fn nothing_is_deleted_unless_the_source_has_something_new() {
     assert_eq!(destination.revisions().len(), 9);
     destination.quirk = Quirk::Full;
     assert_eq!(check(&mut source, &mut destination, Some(1)).failures.len(), 1);
-    assert_eq!(destination.revisions(), [5, 6, 7, 8, 9], "a full destination gets room");
+    assert_eq!(destination.revisions(), [5, 6, 7, 8, 9], "a full destination gets disk space");
     destination.quirk = Quirk::None;
     check(&mut source, &mut destination, Some(1));
     assert_eq!(destination.revisions(), [5, 6, 7, 8, 9, 10]);
 }
 
 #[test]
-fn pieces_are_copied_until_a_backup_covers_them() {
+fn tail_segments_are_copied_until_a_backup_covers_them() {
     let (mut source, mut destination) = (Memory::with("f"), Memory::default());
     [segment(5, 10), segment(10, 15), segment(15, 25)].into_iter().for_each(|segment| source.add(segment.meta));
     assert_eq!(check(&mut source, &mut destination, None).copied_segments, 2);
@@ -263,7 +263,7 @@ fn pieces_are_copied_until_a_backup_covers_them() {
 }
 
 #[test]
-fn the_removal_of_many_pieces_is_announced() {
+fn the_removal_of_many_tail_segments_is_announced() {
     for (ends, announced) in [(&[10, 11, 12][..], 0), (&[10, 11, 12, 13, 14], 1)] {
         let mut destination = Memory::with("fi").with_segments(ends);
         let report = check(&mut Memory::with("fii"), &mut destination, None);
@@ -290,7 +290,7 @@ fn a_faster_copy_is_not_taken_for_swapped_arguments() {
 }
 
 #[test]
-fn a_branch_that_the_source_lacks_is_left_alone() {
+fn a_branch_that_the_source_does_not_have_is_left_alone() {
     let (mut source, mut destination) = (Memory::default(), Memory::with("ffffffff"));
     let mut meta = object(&name(5, 77, BackupKind::Full), None).meta;
     meta.format = "a+h2".to_owned();
@@ -337,7 +337,7 @@ fn a_corrupt_base_that_is_deleted_is_copied_again() {
 }
 
 #[test]
-fn older_chains_go_only_when_the_newest_is_sound() {
+fn older_chains_go_only_when_the_newest_is_intact() {
     let mut rotten = Memory::with("fifififi");
     rotten.bytes_of(6)[0] ^= 1;
     let (source, mut destination) = (Memory::with("fifififii"), rotten.clone());
@@ -357,11 +357,11 @@ fn an_encrypted_copy_in_a_plugin_is_compared_with_its_original_before_a_deletion
         *bytes = include_bytes!("../../testdata/encrypted-backups/20261226T010418482Z-r3-increment/backup").to_vec();
         memory
     };
-    let (mut source, mut sound, mut rotten) = (encrypted("fifififii"), encrypted("fifififi"), encrypted("fifififi"));
+    let (mut source, mut intact, mut rotten) = (encrypted("fifififii"), encrypted("fifififi"), encrypted("fifififi"));
     *rotten.bytes_of(6).last_mut().unwrap() ^= 1;
     let report = check(&mut source, &mut rotten, Some(1));
     assert!(report.deleted.is_empty() && report.faults[0].contains("r7-full differs from its copy"), "{report:?}");
-    assert_eq!(check(&mut source, &mut sound, Some(1)).deleted.len(), 4);
+    assert_eq!(check(&mut source, &mut intact, Some(1)).deleted.len(), 4);
 }
 
 #[test]

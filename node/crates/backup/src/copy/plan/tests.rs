@@ -73,7 +73,7 @@ fn an_increment_waits_for_its_base_and_a_marker_follows_its_backup() {
 }
 
 #[test]
-fn a_piece_goes_only_when_a_backup_at_the_destination_covers_it() {
+fn a_tail_segment_goes_only_when_a_backup_at_the_destination_covers_it() {
     let full = backup(1, 10, 10, None);
     let increment = backup(1, 20, 20, Some(&full.meta.id));
     let source = sorted(vec![full.clone(), increment.clone(), segment(10, 15), segment(15, 20), segment(20, 25)]);
@@ -179,7 +179,7 @@ fn precious(objects: &[ListedObject]) -> Vec<String> {
 fn is_whole(objects: &[ListedObject]) -> bool {
     let backups = complete_backups(objects, None);
     backups.iter().all(|backup| chain(&backups, &backup.id).is_some())
-        && markers(objects).all(|(_, base)| has(objects, base))
+        && markers(objects).all(|(_, base)| has_complete(objects, base))
 }
 
 #[test]
@@ -197,8 +197,8 @@ fn no_run_of_bad_days_breaks_a_chain_or_makes_a_copy_go_in_circles() {
             // A copy may be killed, or find the destination full.
             let count = if random.random_range(0..4) == 0 { random.random_range(0..=copy.len()) } else { copy.len() };
             for object in &copy[..count] {
-                assert!(!has(&destination, &object.meta.id), "seed {seed}: {object:?} is overwritten");
-                assert!(object.meta.base.as_ref().is_none_or(|base| has(&destination, base)), "seed {seed}");
+                assert!(!has_complete(&destination, &object.meta.id), "seed {seed}: {object:?} is overwritten");
+                assert!(object.meta.base.as_ref().is_none_or(|base| has_complete(&destination, base)), "seed {seed}");
                 destination = sorted([destination, vec![object.clone()]].concat());
             }
             let before = check_after(&copy[..count], &source.objects, &destination, keep);

@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::{Args, FromArgMatches as _};
 use crossbeam_channel::{Receiver, RecvTimeoutError, TryRecvError};
 use kuorum_backup::restore_input::is_plugin;
-use kuorum_backup::{Copier, CopyLocation, CopyReport, CopySettings, NewestCopy};
+use kuorum_backup::{BackupId, Copier, CopyLocation, CopyReport, CopySettings, NewestCopy};
 use kuorum_base::backoff;
 use kuorum_base::clock::{Stopwatch, date};
 use kuorum_client::usage::UsageError;
@@ -34,24 +34,24 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct CopyArgs {
-    /// The backups, named as in --backup-to, or a backup-target plugin. They are only read.
+    /// Where to copy from: a directory or URL as in --backup-to, or a backup-target plugin. It is only read.
     source: PathBuf,
-    /// The second place, named in the same way. A directory must exist.
+    /// Where to copy to: a directory, a URL or a backup-target plugin. A directory must exist.
     destination: PathBuf,
     /// Keep copying until SIGTERM or SIGINT, also after failures.
     #[arg(long)]
     follow: bool,
-    /// With --follow, the pause between two runs. It is multiplied by the number of objects in SOURCE or DESTINATION,
-    /// whichever has more, in thousands and rounded up.
+    /// With --follow, the pause between two runs. It applies for each 1,000 objects in SOURCE or DESTINATION, whichever
+    /// has more: 2,500 objects give three times this pause.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration, requires = "follow")]
     interval: Duration,
     /// Delete the destination's backups when they are this old (default: delete none).
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     keep: Option<Duration>,
-    /// Leave out the pieces of --backup-tail-interval, as for a destination with Object Lock.
+    /// Do not copy the tail segments of --backup-tail-interval. Use this for a destination with Object Lock.
     #[arg(long)]
     without_tail: bool,
-    /// Fail if one call to a target takes this long. With --follow, report that and wait.
+    /// Fail if one read, write or deletion takes this long. With --follow, print a message and keep waiting.
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration)]
     timeout: Duration,
     #[command(flatten)]
@@ -62,39 +62,40 @@ pub(in crate::cli) struct CopyArgs {
     to: DestinationFlags,
 }
 
-/// The flags of [`PluginSetup`] once more. That type checks their values.
+/// The flags of [`PluginSetup`] for the destination, with the prefix `to-`. That type checks their values.
 #[derive(Args, Debug)]
 struct DestinationFlags {
-    /// Like --config.
+    /// The destination's --config.
     #[arg(long, value_name = "FILE")]
     to_config: Option<OsString>,
-    /// Like --config-json.
+    /// The destination's --config-json.
     #[arg(long, value_name = "TEXT")]
     to_config_json: Option<OsString>,
-    /// Like --http.
+    /// The destination's --http.
     #[arg(long, value_name = "NAME=URL")]
     to_http: Vec<OsString>,
-    /// Like --credentials.
+    /// The destination's --credentials.
     #[arg(long, value_name = "NAME=ENTRY")]
     to_credentials: Vec<OsString>,
-    /// Like --files.
+    /// The destination's --files.
     #[arg(long, value_name = "NAME=DIR")]
     to_files: Vec<OsString>,
-    /// Like --credentials-file. The destination never gets the source's.
+    /// The destination's --credentials-file. The destination never gets the source's credentials.
     #[arg(long, value_name = "FILE")]
     to_credentials_file: Option<OsString>,
-    /// Like --fuel.
+    /// The destination's --fuel.
     #[arg(long, value_name = "N")]
     to_fuel: Option<OsString>,
-    /// Like --memory-bytes.
+    /// The destination's --memory-bytes.
     #[arg(long, value_name = "N")]
     to_memory_bytes: Option<OsString>,
-    /// Like --deadline-ms.
+    /// The destination's --deadline-ms.
     #[arg(long, value_name = "N")]
     to_deadline_ms: Option<OsString>,
 }
 
 impl DestinationFlags {
+    /// Parses these flags as the setup of the destination's plugin.
     fn setup(&self) -> Result<PluginSetup, UsageError> {
         let values = [
             ("config", self.to_config.as_slice()),
@@ -107,9 +108,15 @@ impl DestinationFlags {
             ("memory-bytes", self.to_memory_bytes.as_slice()),
             ("deadline-ms", self.to_deadline_ms.as_slice()),
         ];
-        let flags = values.into_iter().flat_map(|(name, values)| {
-            values.iter().map(move |value| OsString::from_iter([format!("--{name}=").into(), value.clone()]))
-        });
+        let mut flags = Vec::new();
+        for (name, values) in values {
+            for value in values {
+                let mut flag = OsString::from(format!("--{name}="));
+                flag.push(value);
+                flags.push(flag);
+            }
+        }
+
         let matches =
             PluginSetup::augment_args(clap::Command::new("copy").no_binary_name(true)).try_get_matches_from(flags);
         let setup = matches.and_then(|matches| PluginSetup::from_arg_matches(&matches));
@@ -124,6 +131,7 @@ struct Call {
     since: Stopwatch,
 }
 
+/// The thread that does the copy.
 struct Worker {
     arguments: CopyArgs,
     /// A lock, since a worker that hangs can't answer.
@@ -150,27 +158,28 @@ pub(super) fn execute(mut arguments: CopyArgs) -> Result<()> {
         let mut ticks = tokio::time::interval(WATCH_INTERVAL);
         loop {
             tokio::select! {
-                outcome = &mut outcome => return outcome.context("the copy has panicked")?,
+                outcome = &mut outcome => return outcome.context("the copy panicked: run the command again")?,
                 _ = interrupt.recv() => break,
                 _ = terminate.recv() => break,
                 _ = ticks.tick() => {}
             }
             let mut call = call.lock();
             let Some(hung) = call.as_mut().filter(|call| call.since.elapsed() >= timeout) else { continue };
-            let text = format!("{} has hung for {}: check that side", hung.name, time_text(hung.since.lap()));
+            let text = format!("{} got no answer for {}", hung.name, time_text(hung.since.lap()));
             if !follows {
-                bail!(text);
+                bail!("{text} (--timeout): check its disk or server");
             }
-            output::say(&format!("{text}; still waiting"));
+            output::say(&format!("{text}, and the copy is still waiting: check its disk or server"));
         }
         drop(stop);
         // The next run removes what a worker that hangs leaves behind.
         tokio::time::timeout(STOP_TIME_MAX, outcome).await.ok();
-        if follows { Ok(()) } else { Err(anyhow!("interrupted: run it again to copy the rest")) }
+        if follows { Ok(()) } else { Err(anyhow!("the copy was interrupted: run the command again to copy the rest")) }
     })
 }
 
 impl Worker {
+    /// Opens both places, and copies once or until the worker is to stop.
     fn run(self) -> Result<()> {
         let CopyArgs { source, destination, plugin, to, keep, without_tail, .. } = &self.arguments;
         let to = to.setup()?;
@@ -187,7 +196,7 @@ impl Worker {
         let mut destination_plugin = open(destination, destination_setup, Access::Write).context("the destination")?;
         let from = place(source, &mut source_plugin);
         let to = place(destination, &mut destination_plugin);
-        self.announce("looking at the directories");
+        self.announce("opening the source or the destination");
         if from.is_same_directory(&to) {
             return Err(same());
         }
@@ -199,18 +208,24 @@ impl Worker {
         }
         let report = copier.run(&|call| self.announce(call));
         show(&report, self.arguments.output.format);
-        problems(&report).map_or(Ok(()), |problems| Err(anyhow!(problems)))
+        match problems(&report) {
+            Some(problems) => Err(anyhow!(problems)),
+            None => Ok(()),
+        }
     }
 
+    /// Repeats the copy until the worker is to stop. Prints only the runs that have something to report.
     fn follow(&self, copier: &mut Copier<'_>) {
         let mut failures = 0;
         let mut is_first = true;
         loop {
             let report = copier.run(&|call| self.announce(call));
             *self.call.lock() = None;
-            if std::mem::take(&mut is_first) || failures > 0 || has_news(&report) {
+            if is_first || failures > 0 || has_news(&report) {
                 show(&report, self.arguments.output.format);
             }
+            is_first = false;
+
             failures = if report.failures.is_empty() { 0 } else { failures + 1 };
             let pause = pause(self.arguments.interval, report.pages, failures);
             if let Some(problems) = problems(&report) {
@@ -222,14 +237,14 @@ impl Worker {
         }
     }
 
-    /// Returns false if the worker is to stop.
+    /// Records the call that begins now, for the timeout. Returns false if the worker is to stop.
     fn announce(&self, name: &'static str) -> bool {
         *self.call.lock() = Some(Call { name, since: Stopwatch::start() });
         self.stop.try_recv() == Err(TryRecvError::Empty)
     }
 }
 
-/// Starts a plugin. `None` for a directory.
+/// Starts the plugin at `path`. Returns `None` for a directory.
 fn open(path: &Path, setup: &PluginSetup, access: Access) -> Result<Option<LocalTarget>> {
     if is_plugin(path) {
         return LocalTarget::open_for(access, path, setup).map(Some);
@@ -241,7 +256,7 @@ fn place<'a>(path: &'a Path, plugin: &'a mut Option<LocalTarget>) -> CopyLocatio
     plugin.as_mut().map_or(CopyLocation::Directory(path), |plugin| CopyLocation::Plugin(plugin.target()))
 }
 
-/// The pause before the next run. It grows with the listing, so that the requests of an hour do not.
+/// Returns the pause before the next run. It grows with the listing, so that the requests of an hour do not.
 fn pause(interval: Duration, pages: u32, failures: u32) -> Duration {
     let regular = interval.saturating_mul(pages.max(1));
     backoff::doubled(regular, failures, BACKOFF_MAX).max(regular)
@@ -251,38 +266,59 @@ fn time_text(time: Duration) -> String {
     if time < Duration::from_secs(1) { format!("{} ms", time.as_millis()) } else { units::time_text(time.as_secs()) }
 }
 
+/// Returns true if a run has changed the destination, or has a warning or a problem.
 fn has_news(report: &CopyReport) -> bool {
     let CopyReport { copied, deleted, copied_segments, removed_segments, warnings, .. } = report;
     copied.len() + deleted.len() + copied_segments + removed_segments + warnings.len() > 0 || problems(report).is_some()
 }
 
-/// All that fails the command, on one line.
+/// Returns the failures and faults of a run on one line, or `None` if it has none.
 fn problems(report: &CopyReport) -> Option<String> {
     let mut all: Vec<String> = report.failures.iter().chain(&report.faults).cloned().collect();
     let more = all.len().saturating_sub(FAULTS_SHOWN);
     all.truncate(FAULTS_SHOWN);
-    all.extend((more > 0).then(|| format!("and {more} more")));
-    (!all.is_empty()).then(|| all.join("; "))
+    if more > 0 {
+        all.push(format!("and {more} more"));
+    }
+    if all.is_empty() { None } else { Some(all.join("; ")) }
 }
 
+/// Prints the outcome of a run, without its failures and faults unless the format is JSON.
 fn show(report: &CopyReport, format: BackupFormat) {
     output::warn(&report.warnings);
     if format == BackupFormat::Json {
         return output::json(&to_json(report));
     }
     let CopyReport { copied, deleted, copied_segments, removed_segments, held, newest, .. } = report;
-    copied
-        .iter()
-        .for_each(|backup| output::line(&format!("Copied {} ({}).", backup.id, units::size_text(backup.bytes))));
-    deleted.iter().for_each(|id| output::line(&format!("Deleted {id}.")));
+    for backup in copied {
+        output::line(&format!("Copied {} ({}).", describe_backup(&backup.id), units::size_text(backup.bytes)));
+    }
+    for id in deleted {
+        output::line(&format!("Deleted {}, which had expired at the destination.", describe_backup(id)));
+    }
     if copied_segments + removed_segments > 0 {
-        output::line(&format!("Pieces of the tail: {copied_segments} copied, {removed_segments} removed."));
+        output::line(&format!(
+            "Tail segments (the writes since the last backup): {copied_segments} copied, {removed_segments} removed."
+        ));
     }
     if *held > 0 {
-        output::line(&format!("Expired backups that stay until the source has a new one: {held}."));
+        output::line(&format!(
+            "Expired backups at the destination: {held}. They are kept until the source has a new backup."
+        ));
     }
     if let Some(NewestCopy { revision, taken_ms }) = newest {
-        output::line(&format!("The newest copy has revision {revision}, from {}.", date::text(*taken_ms)));
+        output::line(&format!(
+            "The destination can be restored up to revision {revision}, from {}.",
+            date::text(*taken_ms)
+        ));
+    }
+}
+
+/// Describes a backup by the revision and the time in its id.
+fn describe_backup(id: &str) -> String {
+    match BackupId::parse(id) {
+        Some(backup) => format!("the backup of revision {}, from {}", backup.revision.0, date::text(backup.taken_ms)),
+        None => id.to_owned(),
     }
 }
 

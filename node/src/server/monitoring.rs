@@ -38,7 +38,7 @@ const STOPPED: &str = "was stopped";
 /// How a waiting member of an older build begins its answer if its data is corrupt.
 const OLDER_BUILD_CORRUPT: &[u8] = b"its data is corrupt";
 
-/// What an event of [`RESTART_KIND`] records.
+/// The meaning of an event of [`RESTART_KIND`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RestartEvent {
     Started,

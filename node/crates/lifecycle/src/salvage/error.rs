@@ -11,7 +11,9 @@ use kuorum_wal::LogError;
 pub enum SalvageError {
     /// The data directory has neither a store nor a WAL.
     NoData(PathBuf),
+    /// The data directory has etcd's database, and no store of Kuorum.
     EtcdData(PathBuf),
+    /// A running member holds the lock of the data directory.
     InUse(PathBuf),
     /// The WAL's directory is not there.
     NoWal(PathBuf),
@@ -31,10 +33,12 @@ pub enum SalvageError {
 }
 
 impl SalvageError {
+    /// Returns a function that wraps an I/O error with the path at which it occurred.
     pub(super) fn io(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { path: path.to_owned(), source }
     }
 
+    /// Returns true if the salvage failed because the disk is full.
     pub fn is_no_space(&self) -> bool {
         match self {
             Self::NoSpace { .. } | Self::Store(StorageError::NoSpace { .. }) => true,
@@ -49,7 +53,7 @@ impl SalvageError {
         }
     }
 
-    /// Whether the same files may give another result later.
+    /// Returns true if a later salvage of the same files may succeed.
     pub fn is_transient(&self) -> bool {
         !matches!(
             self,
@@ -76,26 +80,34 @@ impl fmt::Display for SalvageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoData(dir) => {
-                write!(f, "{}: no store of Kuorum is here, and no WAL: name the member's --data-dir", dir.display())
+                write!(
+                    f,
+                    "{} has no Kuorum store and no WAL: set --data-dir to the member's data directory",
+                    dir.display()
+                )
             }
             Self::EtcdData(dir) => {
-                write!(f, "{}: no store of Kuorum is here, but etcd's data: restore its member/snap/db", dir.display())
+                write!(
+                    f,
+                    "{} has etcd's data and no Kuorum store: use `kuorum snapshot restore` on its member/snap/db",
+                    dir.display()
+                )
             }
             Self::InUse(dir) => write!(f, "{}: a member runs on this data directory: stop it first", dir.display()),
             Self::NoWal(dir) => write!(
                 f,
-                "{}: the WAL is not here, and it has the newest writes: name the member's --wal-dir, or an empty \
-                 directory if the WAL is lost",
+                "{}: the WAL is not here, so the newest writes would be missing. Set --wal-dir to the member's WAL \
+                 directory, or to an empty directory if the WAL is lost",
                 dir.display()
             ),
             Self::HasOwnWal(dir) => write!(
                 f,
-                "{}: data that was set aside has its WAL here, and the member's has begun anew: leave out --wal-dir",
+                "the set-aside data has its own WAL in {}, and --wal-dir names a different one: leave out --wal-dir",
                 dir.display()
             ),
             Self::NoSpace { dir, needed_bytes, free_bytes } => write!(
                 f,
-                "{}: the work takes {} MiB, and {} are free: name another --work-dir",
+                "{}: the salvage needs {} MiB of disk space, and {} MiB are free: name another --work-dir",
                 dir.display(),
                 needed_bytes.div_ceil(1 << 20),
                 free_bytes >> 20

@@ -1,8 +1,8 @@
 //! Takes lost values from the entries that wrote them.
 //!
-//! An entry does not record its revision, or whether it succeeded. So the puts of a key in the WAL are matched with its
-//! versions, from the newest, by length and checksum. A version without a checksum needs an unbroken WAL up to the
-//! applied index.
+//! An entry does not record its revision, or whether it succeeded. So a put in the WAL is only an *attempt*. The
+//! attempts on a key are matched with its stored versions, from the newest, by length and checksum. A version without a
+//! checksum needs an unbroken WAL up to the applied index.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -17,16 +17,16 @@ use kuorum_wal::{Index, LogEntry, WalRemains};
 use super::replay::value_compares;
 use super::{LeftOut, SalvageError};
 
-/// The CRC-32C of every value that ends in its own. It tells nothing.
+/// The CRC-32C of every value that ends in its own. It can't identify a value.
 const CRC_RESIDUE: u32 = 0x4867_4bc7;
-/// After so many versions of a key that the WAL lacks, the older ones are taken to precede it.
+/// After this many versions of a key without a match, the older ones are assumed to be older than the WAL.
 const MISSES_MAX: usize = 16;
 
 /// The lost values that the WAL had.
 #[derive(Default)]
 pub struct Restored {
     pub count: usize,
-    /// Those among them that a refused write may have supplied.
+    /// The restored values that a refused write may have supplied.
     pub unsure: Vec<LeftOut>,
 }
 
@@ -34,11 +34,11 @@ pub struct Restored {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Attempt {
     index: Index,
-    /// Its position among the puts of its entry.
+    /// The put's position among the puts of its entry.
     position: usize,
     value_bytes: usize,
     crc: u32,
-    /// Whether it depends on a compare, or keeps the value.
+    /// Whether the put depends on a compare, or keeps the key's former value.
     is_conditional: bool,
 }
 
@@ -52,140 +52,245 @@ struct WalPosition {
     unbroken_from: Index,
 }
 
+/// A stored version, and the attempt that is assumed to have written it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Match {
     id: ChangeId,
     attempt: Attempt,
+    /// False if the attempt may be a refused write with a value of the same length.
     is_sure: bool,
 }
 
-/// Replaces the placeholders of a store that has applied the entries up to `applied`.
+/// The places in the WAL where lost values can be found.
+#[derive(Default)]
+struct ValueSources<'a> {
+    /// The lost version that a put supplies, by the put's entry and its position in that entry.
+    by_put: BTreeMap<(Index, usize), &'a LostVersion>,
+    /// Each key's corrupt versions that no put supplies. A compare in a transaction may still have their value.
+    unmatched: HashMap<&'a [u8], Vec<&'a LostVersion>>,
+}
+
+/// Replaces the placeholders in `draft` with values from the WAL. `draft` has applied the entries up to `applied`.
 pub(super) fn from_wal(draft: &DraftStore, wal: &WalRemains, applied: Index) -> Result<Restored, SalvageError> {
     let mut restored = Restored::default();
     if draft.lost.is_empty() {
         return Ok(restored);
     }
-    let unbroken_from = wal.runs().iter().find(|run| run.contains(&applied)).map_or(applied.next(), |run| *run.start());
-    let place = WalPosition { applied, revision: draft.revision, compacted: draft.compacted, unbroken_from };
-    let by_key = || draft.lost.chunk_by(|one, other| one.key == other.key);
-    let (mut attempts, mut wanted) = (attempts_of(by_key(), wal, applied)?, BTreeMap::new());
-    // Each key's lost versions that no put supplies.
-    let mut left = HashMap::<&[u8], Vec<&LostVersion>>::new();
-    for lost in by_key() {
-        let key = &lost[0].key[..];
-        let lost_as = |id: ChangeId| lost.binary_search_by(|lost| id.cmp(&lost.put.id)).ok().map(|at| &lost[at]);
-        let attempts = attempts.remove(key).unwrap_or_default();
-        let stored = if attempts.is_empty() { Vec::new() } else { draft.puts(key)? };
-        let puts: Vec<_> = stored.into_iter().map(|put| lost_as(put.id).map_or(put, |lost| lost.put)).collect();
-        let matches = align(&puts, &attempts, place);
-        for Match { id, attempt, is_sure } in &matches {
-            wanted.extend(lost_as(*id).map(|lost| ((attempt.index, attempt.position), lost)));
-            if !is_sure && lost_as(*id).is_some() {
-                restored.unsure.push(LeftOut { key: key.to_vec(), revision: id.main, is_current: *id == puts[0].id });
-            }
-        }
-        let is_left = |lost: &&LostVersion| matches.binary_search_by(|found| lost.put.id.cmp(&found.id)).is_err();
-        left.insert(key, lost.iter().filter(|lost| lost.corrupt.is_some()).filter(is_left).collect());
-    }
+
+    let mut sources = locate_values(draft, wal, applied, &mut restored.unsure)?;
     wal.visit::<SalvageError>(Index::new(0)..=Index::new(u64::MAX), &mut |entry| {
-        let command = command_of(&entry);
-        let puts = command.iter().flat_map(|command| puts_of(command).puts).enumerate();
-        let mut found: Vec<_> =
-            puts.filter_map(|(at, put)| Some((*wanted.get(&(entry.index, at))?, put.value.clone()))).collect();
-        if let Some(Command::Txn(txn)) = &command {
-            found.extend(
-                value_compares(txn)
-                    .into_iter()
-                    .filter_map(|(query, value)| Some((take_equal(left.get_mut(&query.key[..])?, &value)?, value))),
-            );
+        for (lost, value) in sources.values_in(&entry) {
+            draft.fill(lost, &value)?;
+            restored.count += 1;
         }
-        restored.count += found.len();
-        found.iter().try_for_each(|(lost, value)| Ok(draft.fill(lost, value)?))
+        Ok(())
     })?;
     Ok(restored)
 }
 
-/// A transaction that compares with a lost value has it.
-fn take_equal<'a>(lost: &mut Vec<&'a LostVersion>, value: &Bytes) -> Option<&'a LostVersion> {
-    let is_equal =
-        |lost: &&LostVersion| lost.corrupt.as_ref().is_some_and(|corrupt| corrupt.is_equal(value) == Some(true));
-    Some(lost.remove(lost.iter().position(is_equal)?))
+/// Finds the put in the WAL that wrote each lost version of `draft`. Adds the uncertain matches to `unsure`.
+fn locate_values<'a>(
+    draft: &'a DraftStore,
+    wal: &WalRemains,
+    applied: Index,
+    unsure: &mut Vec<LeftOut>,
+) -> Result<ValueSources<'a>, SalvageError> {
+    let unbroken_from = match wal.runs().iter().find(|run| run.contains(&applied)) {
+        Some(run) => *run.start(),
+        None => applied.next(),
+    };
+    let position = WalPosition { applied, revision: draft.revision, compacted: draft.compacted, unbroken_from };
+    let lost_by_key: Vec<&[LostVersion]> = draft.lost.chunk_by(|one, other| one.key == other.key).collect();
+    let mut attempts_by_key = attempts_of(&lost_by_key, wal, applied)?;
+
+    let mut sources = ValueSources::default();
+    for lost_versions in lost_by_key {
+        let key = &lost_versions[0].key[..];
+        let attempts = attempts_by_key.remove(key).unwrap_or_default();
+        let mut puts = if attempts.is_empty() { Vec::new() } else { draft.puts(key)? };
+        // The draft has the length and checksum of the placeholder. Matching needs those of the lost value.
+        for put in &mut puts {
+            if let Some(lost) = find_version(lost_versions, put.id) {
+                *put = lost.put;
+            }
+        }
+
+        let matches = align(&puts, &attempts, position);
+        for Match { id, attempt, is_sure } in &matches {
+            let Some(lost) = find_version(lost_versions, *id) else { continue };
+            sources.by_put.insert((attempt.index, attempt.position), lost);
+            if !is_sure {
+                unsure.push(LeftOut { key: key.to_vec(), revision: id.main, is_current: *id == puts[0].id });
+            }
+        }
+
+        let mut unmatched = Vec::new();
+        for lost in lost_versions {
+            let is_matched = matches.binary_search_by(|found| lost.put.id.cmp(&found.id)).is_ok();
+            if lost.corrupt.is_some() && !is_matched {
+                unmatched.push(lost);
+            }
+        }
+        sources.unmatched.insert(key, unmatched);
+    }
+    Ok(sources)
 }
 
-/// The puts of these keys up to an entry, oldest first.
+/// Finds the version with this id among the lost versions of one key, which are sorted newest first.
+fn find_version(lost_versions: &[LostVersion], id: ChangeId) -> Option<&LostVersion> {
+    let position = lost_versions.binary_search_by(|lost| id.cmp(&lost.put.id)).ok()?;
+    Some(&lost_versions[position])
+}
+
+impl<'a> ValueSources<'a> {
+    /// Returns the lost versions whose values this entry has, in a put or in a compare, each with its value.
+    fn values_in(&mut self, entry: &LogEntry) -> Vec<(&'a LostVersion, Bytes)> {
+        let mut values = Vec::new();
+        let Some(command) = command_of(entry) else { return values };
+
+        for (position, put) in puts_of(&command).puts.into_iter().enumerate() {
+            if let Some(lost) = self.by_put.get(&(entry.index, position)) {
+                values.push((*lost, put.value.clone()));
+            }
+        }
+
+        if let Command::Txn(txn) = &command {
+            for (query, value) in value_compares(txn) {
+                let Some(candidates) = self.unmatched.get_mut(&query.key[..]) else { continue };
+                if let Some(lost) = take_equal(candidates, &value) {
+                    values.push((lost, value));
+                }
+            }
+        }
+        values
+    }
+}
+
+/// Removes and returns the first candidate whose lost value is known to equal `value`.
+fn take_equal<'a>(candidates: &mut Vec<&'a LostVersion>, value: &Bytes) -> Option<&'a LostVersion> {
+    let position = candidates.iter().position(|lost| match &lost.corrupt {
+        Some(corrupt) => corrupt.is_equal(value) == Some(true),
+        None => false,
+    })?;
+    Some(candidates.remove(position))
+}
+
+/// Returns the puts in the WAL up to entry `last`, oldest first, for each key that has lost versions.
 fn attempts_of<'a>(
-    keys: impl Iterator<Item = &'a [LostVersion]>,
+    lost_by_key: &[&'a [LostVersion]],
     wal: &WalRemains,
     last: Index,
 ) -> Result<HashMap<&'a [u8], Vec<Attempt>>, SalvageError> {
-    let mut attempts: HashMap<_, _> = keys.map(|lost| (&lost[0].key[..], Vec::new())).collect();
+    let mut attempts_by_key = HashMap::new();
+    for lost_versions in lost_by_key {
+        attempts_by_key.insert(&lost_versions[0].key[..], Vec::new());
+    }
+
     wal.visit::<SalvageError>(Index::new(0)..=last, &mut |entry| {
         let Some(command) = command_of(&entry) else { return Ok(()) };
         let CommandPuts { puts, has_compares } = puts_of(&command);
         for (position, put) in puts.into_iter().enumerate() {
-            let Some(attempts) = attempts.get_mut(&put.key[..]) else { continue };
-            let (value_bytes, crc) = (put.value.len(), crc32c::crc32c(&put.value));
-            let is_conditional = has_compares || put.ignore_value;
-            attempts.push(Attempt { index: entry.index, position, value_bytes, crc, is_conditional });
+            let Some(attempts) = attempts_by_key.get_mut(&put.key[..]) else { continue };
+            attempts.push(Attempt {
+                index: entry.index,
+                position,
+                value_bytes: put.value.len(),
+                crc: crc32c::crc32c(&put.value),
+                is_conditional: has_compares || put.ignore_value,
+            });
         }
         Ok(())
     })?;
-    Ok(attempts)
+    Ok(attempts_by_key)
 }
 
-/// Matches the puts of one key, newest first, with its attempts, oldest first.
-fn align(puts: &[PutSummary], mut attempts: &[Attempt], place: WalPosition) -> Vec<Match> {
-    let (mut matches, mut misses, mut is_in_step) = (Vec::new(), 0, true);
+/// Matches the stored puts of one key, newest first, with its attempts, oldest first. Returns the newest match first.
+///
+/// A match by checksum is sure. A match by length is sure only while puts and attempts pair up one to one.
+fn align(puts: &[PutSummary], mut attempts: &[Attempt], store: WalPosition) -> Vec<Match> {
+    // Each match, and whether it is by checksum.
+    let mut pairs = Vec::new();
+    let mut misses = 0;
+    let mut is_one_to_one = true;
     for put in puts {
-        let crc = put.crc.filter(|crc| *crc != CRC_RESIDUE);
-        // Each later entry has made one revision at most.
-        let is_early_enough = |index: Index| place.applied.since(index) >= place.revision.0.abs_diff(put.id.main.0);
-        let fits = |attempt: &Attempt| {
-            let is_placed = || attempt.index >= place.unbroken_from && is_early_enough(attempt.index);
-            attempt.value_bytes == put.value_bytes && crc.map_or_else(is_placed, |crc| crc == attempt.crc)
-        };
-        let Some(at) = attempts.iter().rposition(fits) else {
+        let Some(position) = attempts.iter().rposition(|attempt| may_have_written(attempt, put, store)) else {
             misses += 1;
             if misses == MISSES_MAX {
                 break;
             }
             continue;
         };
-        is_in_step &= at + 1 == attempts.len() && misses == 0;
-        let attempt = attempts[at];
-        matches.push((Match { id: put.id, attempt, is_sure: is_in_step && !attempt.is_conditional }, crc));
-        attempts = &attempts[..at];
+
+        let has_skipped_attempts = position + 1 < attempts.len();
+        if has_skipped_attempts || misses > 0 {
+            is_one_to_one = false;
+        }
+        let attempt = attempts[position];
+        let is_sure = is_one_to_one && !attempt.is_conditional;
+        pairs.push((Match { id: put.id, attempt, is_sure }, usable_crc(put).is_some()));
+        attempts = &attempts[..position];
     }
-    // A put before the key's first one shows that a later one was refused.
-    let has_surplus =
-        !attempts.is_empty() && puts.last().is_some_and(|put| put.is_first() && put.id.main > place.compacted);
-    let judged = |(found, crc): (Match, Option<u32>)| Match {
-        is_sure: crc.is_some() || (found.is_sure && !has_surplus),
-        ..found
-    };
-    matches.into_iter().map(judged).collect()
+
+    // An attempt before the key's first put shows that some attempt was refused, so the pairs may be shifted.
+    let has_whole_history = puts.last().is_some_and(|oldest| oldest.is_first() && oldest.id.main > store.compacted);
+    let has_surplus_attempts = has_whole_history && !attempts.is_empty();
+
+    let mut matches = Vec::new();
+    for (found, is_by_checksum) in pairs {
+        let is_sure = is_by_checksum || (found.is_sure && !has_surplus_attempts);
+        matches.push(Match { is_sure, ..found });
+    }
+    matches
 }
 
-/// The first entry from `first` on that puts this value.
+/// Returns true if `attempt` fits the stored `put`: by length and checksum, or else by length and place in the WAL.
+fn may_have_written(attempt: &Attempt, put: &PutSummary, store: WalPosition) -> bool {
+    if attempt.value_bytes != put.value_bytes {
+        return false;
+    }
+    if let Some(crc) = usable_crc(put) {
+        return crc == attempt.crc;
+    }
+    if attempt.index < store.unbroken_from {
+        return false;
+    }
+
+    // Each later entry has made one revision at most.
+    let later_entries = store.applied.since(attempt.index);
+    let later_revisions = store.revision.0.abs_diff(put.id.main.0);
+    later_entries >= later_revisions
+}
+
+/// Returns the checksum of a stored put, or `None` if it has none that can identify its value.
+fn usable_crc(put: &PutSummary) -> Option<u32> {
+    put.crc.filter(|crc| *crc != CRC_RESIDUE)
+}
+
+/// Returns the first entry from `first` on that puts `key` with the length and checksum of `put`, if the WAL has one.
 pub(super) fn first_entry_with(
     wal: &WalRemains,
     first: Index,
     key: &[u8],
     put: &PutSummary,
 ) -> Result<Option<Index>, SalvageError> {
-    let is_it = |request: &&PutRequest| {
-        request.key == key && request.value.len() == put.value_bytes && Some(crc32c::crc32c(&request.value)) == put.crc
-    };
     let mut found = None;
     wal.visit::<SalvageError>(first..=Index::new(u64::MAX), &mut |entry| {
-        if found.is_none() && command_of(&entry).is_some_and(|command| puts_of(&command).puts.iter().any(is_it)) {
-            found = Some(entry.index);
+        if found.is_some() {
+            return Ok(());
+        }
+        let Some(command) = command_of(&entry) else { return Ok(()) };
+        for request in puts_of(&command).puts {
+            let has_same_key_and_length = request.key == key && request.value.len() == put.value_bytes;
+            if has_same_key_and_length && put.crc == Some(crc32c::crc32c(&request.value)) {
+                found = Some(entry.index);
+            }
         }
         Ok(())
     })?;
     Ok(found)
 }
 
+/// Decodes the command of a WAL entry. Returns `None` if the entry holds no valid command.
 pub(super) fn command_of(entry: &LogEntry) -> Option<Command> {
     Command::decode(entry.kind, entry.data.clone()).ok().map(|(_, command)| command)
 }
@@ -196,8 +301,10 @@ pub(super) struct CommandPuts<'a> {
     pub(super) has_compares: bool,
 }
 
+/// Collects the puts of a command, including those in both branches of a transaction at any depth.
 pub(super) fn puts_of(command: &Command) -> CommandPuts<'_> {
-    let (mut puts, mut has_compares) = (Vec::new(), false);
+    let mut puts = Vec::new();
+    let mut has_compares = false;
     if let Command::Put(put) = command {
         puts.push(put);
     } else if let Command::Txn(txn) = command {

@@ -22,7 +22,7 @@ use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{LastApplied, ReadError, StoreWriter};
+use kuorum_store::mvcc::{LastApplied, ReadError, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{EntryKind, Index, LogEntry, WalRemains};
 
@@ -38,34 +38,35 @@ const BATCH_BYTES_MAX: u64 = 1 << 20;
 #[derive(Default)]
 pub struct WalReplay {
     pub entries: usize,
-    /// The entries among them that this member did not know to be committed.
+    /// The replayed entries that this member did not know to be committed.
     pub uncommitted: usize,
     /// The writes that were refused for a user, a lease or a policy that may be lost, and were applied all the same.
     pub unchecked: usize,
     pub doubts: Vec<Doubt>,
     pub gaps: Vec<Gap>,
-    /// The last revision that is the member's own for sure. `None` if all are.
+    /// The last revision that is certain to be the same as on the member. `None` if all are.
     pub exact_through: Option<Revision>,
 }
 
-/// Lost entries. Each is taken to have made a revision, so that no client has seen a later one.
+/// Lost entries. Each is counted as one revision, so that no client can have seen a higher revision than the salvage.
 pub struct Gap {
     pub entries: RangeInclusive<Index>,
-    /// The store's revision before them.
+    /// The store's revision before the lost entries.
     pub after: Revision,
 }
 
 /// A write that may have had another outcome on the member.
 pub struct Doubt {
     pub index: Index,
-    /// The store's revision before it.
+    /// The store's revision before the write.
     pub after: Revision,
-    /// The key whose lost value it compares. `None` if it has failed after other losses.
+    /// The key whose lost value the write compares. `None` if the write is in doubt because it failed after a loss.
     pub compared: Option<Bytes>,
     /// The keys that either branch writes, each with the end of its range.
     pub written: Vec<(Bytes, Bytes)>,
 }
 
+/// The state machine that applies WAL entries to the new store, and the report so far.
 pub(super) struct Replay<'a> {
     applier: Applier,
     leases: Leases,
@@ -79,18 +80,18 @@ pub(super) struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
+    /// Loads the state machine from the store of `writer`, which has applied the entries up to `applied`.
     pub(super) fn new(writer: StoreWriter, applied: LastApplied, dir: &'a Path) -> Result<Self, StorageError> {
-        let (store, auth) = (writer.store().clone(), Auth::default());
-        let (leases, alarms, registry) = (Leases::new(TTL_SECONDS_MIN), Alarms::default(), PluginRegistry::default());
-        let [members, removed, versions] =
-            [cluster::MEMBERS_KEY, cluster::REMOVED_KEY, cluster::VERSIONS_KEY].map(|name| store.sys_get(name));
-        let (members, removed, versions) = (members?.unwrap_or_default(), removed?, versions?);
-        let members = Members::from_records(&members, removed.as_deref())
-            .and_then(|members| members.recover_versions(versions.as_deref()).map(|()| members))
-            .map_err(|_| StorageError::CorruptRecord { what: "the list of members" })?;
-        members.set_level(Level::of_store(&store)?);
+        let store = writer.store().clone();
+        let members = load_members(&store)?;
+
+        let leases = Leases::new(TTL_SECONDS_MIN);
+        let alarms = Alarms::default();
+        let registry = PluginRegistry::default();
         apply::recover(&store, &leases, &alarms, &registry)?;
+        let auth = Auth::default();
         apply::auth::recover(&store, &auth)?;
+
         let epoch = registry.epoch();
         let applier = Applier::new(writer, leases.clone(), alarms, members, registry).with_auth(&auth, None);
         Ok(Self {
@@ -105,36 +106,35 @@ impl<'a> Replay<'a> {
         })
     }
 
-    /// Declares that the store lacks something on which later entries may depend.
+    /// Notes that the store is missing something on which later entries may depend. Later revisions are not exact.
     pub(super) fn expect_other_outcomes(&mut self) {
         self.report.exact_through.get_or_insert(self.applier.revision());
     }
 
-    /// Repeats the changes of users and leases that the store has applied, since it may have lost their records.
+    /// Applies again the earlier entries that changed users, leases or the compacted revision, since their records may
+    /// be lost. Then grants the leases that are still missing, and notes them in `lost`.
     pub(super) fn repeat_settings(mut self, wal: &WalRemains, lost: &mut LostSettings) -> Result<Self, SalvageError> {
         wal.visit::<SalvageError>(Index::new(0)..=self.applied.index, &mut |entry| {
-            let is_setting = |command: &Command| {
-                matches!(
-                    command,
-                    Command::Auth(_) | Command::LeaseGrant(_) | Command::LeaseRevoke(_) | Command::Compact(_)
-                )
-            };
-            if let Some(command) = command_of(&entry).filter(is_setting)
-                && !self.applier.would_write(&command)?
-            {
-                // The member has refused some of them too.
+            let Some(command) = command_of(&entry) else { return Ok(()) };
+            // A command that writes keys must not be repeated, since it would make a new revision.
+            if changes_settings(&command) && !self.applier.would_write(&command)? {
+                // A refusal is expected: the member refused some of these commands too.
                 drop(self.apply_unchecked(command)?);
             }
             Ok(())
         })?;
         self.commit()?;
+
         let mut writer = self.applier.into_writer();
-        lost.leases = settings::add_named_leases(&mut writer, &self.leases);
+        lost.leases = settings::add_missing_leases(&mut writer, &self.leases);
         writer.commit(self.applied)?;
-        Ok(Self { has_lost_settings: true, ..Self::new(writer, self.applied, self.dir)? })
+
+        let reloaded = Self::new(writer, self.applied, self.dir)?;
+        Ok(Self { has_lost_settings: true, ..reloaded })
     }
 
-    /// Applies all later entries. A value that begins with `placeholder` is lost.
+    /// Applies all WAL entries after the applied index, and returns the report. A value that begins with `placeholder`
+    /// is lost. Leases that the entries revoke are removed from `lost`.
     pub(super) fn run(
         mut self,
         wal: &WalRemains,
@@ -146,99 +146,129 @@ impl<'a> Replay<'a> {
                 self = self.skip_to(*run.start())?;
             }
             wal.visit::<SalvageError>(self.applied.index.next()..=*run.end(), &mut |entry| {
-                self.report.uncommitted += usize::from(entry.index > wal.commit);
+                if entry.index > wal.commit {
+                    self.report.uncommitted += 1;
+                }
                 self.apply(entry, placeholder)
             })?;
         }
         if wal.reached > self.applied.index {
-            self.report
-                .gaps
-                .push(Gap { entries: self.applied.index.next()..=wal.reached, after: self.applier.revision() });
+            self.record_gap_through(wal.reached);
         }
         self.commit()?;
-        lost.into_iter().for_each(|lost| lost.leases.retain(|id| self.leases.exists(*id)));
+
+        if let Some(lost) = lost {
+            lost.leases.retain(|id| self.leases.exists(*id));
+        }
+
         let mut writer = self.applier.into_writer();
         settings::clear_corrupt_alarm(&mut writer)?;
         writer.commit(self.applied)?;
         Ok(self.report)
     }
 
+    /// Skips the lost entries before `next`, and raises the revision by one for each of them.
     fn skip_to(mut self, next: Index) -> Result<Self, SalvageError> {
         self.commit()?;
         self.expect_other_outcomes();
-        let applied = LastApplied { index: next - 1, ..self.applied };
-        self.report
-            .gaps
-            .push(Gap { entries: self.applied.index.next()..=applied.index, after: self.applier.revision() });
+        let last_lost = LastApplied { index: next - 1, ..self.applied };
+        self.record_gap_through(last_lost.index);
+
         let mut writer = self.applier.into_writer();
-        writer.skip_revisions(applied.index.since(self.applied.index));
-        writer.commit(applied)?;
-        Ok(Self { has_lost_settings: true, report: self.report, ..Self::new(writer, applied, self.dir)? })
+        writer.skip_revisions(last_lost.index.since(self.applied.index));
+        writer.commit(last_lost)?;
+
+        // The lost entries may have changed settings too.
+        let reloaded = Self::new(writer, last_lost, self.dir)?;
+        Ok(Self { has_lost_settings: true, report: self.report, ..reloaded })
     }
 
+    /// Reports the entries after the applied index, up to `last_lost`, as lost.
+    fn record_gap_through(&mut self, last_lost: Index) {
+        let entries = self.applied.index.next()..=last_lost;
+        self.report.gaps.push(Gap { entries, after: self.applier.revision() });
+    }
+
+    /// Applies one WAL entry, and reports a doubt if a loss may have changed its outcome. Commits when the batch is
+    /// full.
     fn apply(&mut self, entry: LogEntry, placeholder: Option<&[u8]>) -> Result<(), SalvageError> {
-        let (index, after) = (entry.index, self.applier.revision());
-        let may_differ = self.has_lost_settings || self.report.exact_through.is_some();
-        let is_write =
-            |command: &Command| matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_));
-        let command = (may_differ || placeholder.is_some()).then(|| command_of(&entry)).flatten();
+        let index = entry.index;
+        let revision_before = self.applier.revision();
+
+        // The command is needed here only once something is lost.
+        let has_losses = self.has_lost_settings || self.report.exact_through.is_some() || placeholder.is_some();
+        let command = if has_losses { command_of(&entry) } else { None };
         let mut compared = None;
-        if let (Some(Command::Txn(txn)), Some(placeholder)) = (&command, placeholder) {
+        if let Some(Command::Txn(txn)) = &command
+            && let Some(placeholder) = placeholder
+        {
             compared = self.compared_placeholder(txn, placeholder)?;
         }
+
         self.report.entries += 1;
         self.batch_bytes += entry.data.len() as u64;
         self.applied = LastApplied { index, term: entry.term };
         let mut outcome = self.applier.apply(entry, EntryOrigin::Remote)?;
+
+        // The member may have had the user, lease or policy that is missing here, and have acknowledged the write.
         if let Some(command) = &command
             && self.has_lost_settings
             && matches!(outcome, Err(Refusal::Auth(_) | Refusal::StalePolicy | Refusal::LeaseNotFound))
         {
             self.grant_leases_of(command)?;
             outcome = self.apply_unchecked(command.clone())?;
-            self.report.unchecked += usize::from(outcome.is_ok() && is_write(command));
-        }
-        let has_failed = outcome.is_err() || matches!(&outcome, Ok(Reply::Txn(response)) if !response.succeeded);
-        if compared.is_some() || (has_failed && self.report.exact_through.is_some()) {
-            let written = command.filter(is_write).map(|command| written_by(&command)).unwrap_or_default();
-            if !written.is_empty() {
-                self.report.exact_through.get_or_insert(after);
-                self.report.doubts.push(Doubt { index, after, compared, written });
+            if outcome.is_ok() && writes_keys(command) {
+                self.report.unchecked += 1;
             }
         }
+
+        let has_failed = outcome.is_err() || matches!(&outcome, Ok(Reply::Txn(response)) if !response.succeeded);
+        let has_failed_after_loss = has_failed && self.report.exact_through.is_some();
+        if (compared.is_some() || has_failed_after_loss)
+            && let Some(command) = &command
+        {
+            let written = written_by(command);
+            if !written.is_empty() {
+                self.report.exact_through.get_or_insert(revision_before);
+                self.report.doubts.push(Doubt { index, after: revision_before, compared, written });
+            }
+        }
+
         if self.applier.is_batch_full() || self.batch_bytes >= BATCH_BYTES_MAX {
             self.commit()?;
         }
         Ok(())
     }
 
-    /// Applies a command as root, and under the policy in force.
+    /// Applies a command as root and with the current policy epoch, so that neither check can refuse it.
     fn apply_unchecked(&mut self, command: Command) -> Result<ProposalResult, StorageError> {
-        let (epoch, level) = (self.epoch.get(), self.applier.level());
-        let data =
-            command.encode(0, AdmissionStamp { epoch, level, author: Author::cluster(), ..AdmissionStamp::default() });
+        let stamp = AdmissionStamp {
+            epoch: self.epoch.get(),
+            level: self.applier.level(),
+            author: Author::cluster(),
+            ..AdmissionStamp::default()
+        };
+        let data = command.encode(0, stamp);
         let LastApplied { index, term } = self.applied;
         self.applier.apply(LogEntry { term, index, kind: EntryKind::Normal, data }, EntryOrigin::Remote)
     }
 
+    /// Grants, with the longest TTL, each lease that a put of `command` uses and that does not exist.
     fn grant_leases_of(&mut self, command: &Command) -> Result<(), StorageError> {
         for put in puts_of(command).puts {
             if put.lease != 0 && !self.leases.exists(LeaseId(put.lease)) {
+                let grant = Command::LeaseGrant(LeaseGrantRequest { id: put.lease, ttl: TTL_SECONDS_MAX });
                 // If an alarm refuses the grant, it refuses the put too, and that is noted.
-                drop(
-                    self.apply_unchecked(Command::LeaseGrant(LeaseGrantRequest {
-                        id: put.lease,
-                        ttl: TTL_SECONDS_MAX,
-                    }))?,
-                );
+                drop(self.apply_unchecked(grant)?);
             }
         }
         Ok(())
     }
 
-    /// A key whose lost value a transaction compares.
+    /// Returns the first key whose value `txn` compares and whose value is lost. `None` means that there is none.
     fn compared_placeholder(&mut self, txn: &TxnRequest, placeholder: &[u8]) -> Result<Option<Bytes>, SalvageError> {
         for (query, _) in value_compares(txn) {
+            // The read must see the entries of the open batch.
             self.commit()?;
             let kvs = match self.applier.store().range(&query) {
                 Err(ReadError::Storage(error)) => return Err(error.into()),
@@ -251,31 +281,58 @@ impl<'a> Replay<'a> {
         Ok(None)
     }
 
+    /// Commits the open batch to the new store. Fails first if the disk has no space for it.
     fn commit(&mut self) -> Result<(), SalvageError> {
         let bytes = std::mem::take(&mut self.batch_bytes);
         disk_reserve::check(self.dir, bytes).map_err(SalvageError::io(self.dir))?;
         self.applier.store().check_commit_space(bytes)?;
+
         Ok(self.applier.commit(self.applied).map(drop)?)
     }
 }
 
-/// The compares of values in a transaction, at any depth: the keys that each reads, and the value that it has.
-pub(super) fn value_compares(txn: &TxnRequest) -> Vec<(RangeQuery, Bytes)> {
-    let own = txn.compare.iter().filter_map(|Compare { key, range_end, target_union, .. }| match target_union {
-        Some(TargetUnion::Value(value)) => Some((
-            RangeQuery { key: key.clone(), range_end: range_end.clone(), ..RangeQuery::default() },
-            value.clone(),
-        )),
-        Some(_) | None => None,
-    });
-    let nested = txn.success.iter().chain(&txn.failure).flat_map(|operation| match &operation.request {
-        Some(request_op::Request::RequestTxn(nested)) => value_compares(nested),
-        Some(_) | None => Vec::new(),
-    });
-    own.chain(nested).collect()
+/// Loads the member list of a store, with the members' versions and the feature level.
+fn load_members(store: &Store) -> Result<Members, StorageError> {
+    const CORRUPT: StorageError = StorageError::CorruptRecord { what: "the list of members" };
+    let members_record = store.sys_get(cluster::MEMBERS_KEY)?.unwrap_or_default();
+    let removed_record = store.sys_get(cluster::REMOVED_KEY)?;
+    let versions_record = store.sys_get(cluster::VERSIONS_KEY)?;
+
+    let members = Members::from_records(&members_record, removed_record.as_deref()).map_err(|_| CORRUPT)?;
+    members.recover_versions(versions_record.as_deref()).map_err(|_| CORRUPT)?;
+    members.set_level(Level::of_store(store)?);
+    Ok(members)
 }
 
-/// The keys that any branch of a command writes, each with the end of its range.
+fn changes_settings(command: &Command) -> bool {
+    matches!(command, Command::Auth(_) | Command::LeaseGrant(_) | Command::LeaseRevoke(_) | Command::Compact(_))
+}
+
+fn writes_keys(command: &Command) -> bool {
+    matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_))
+}
+
+/// Returns the value compares of a transaction, at any depth. Each is the range that it reads, and the value that it
+/// compares with.
+pub(super) fn value_compares(txn: &TxnRequest) -> Vec<(RangeQuery, Bytes)> {
+    let mut compares = Vec::new();
+    for Compare { key, range_end, target_union, .. } in &txn.compare {
+        if let Some(TargetUnion::Value(value)) = target_union {
+            let query = RangeQuery { key: key.clone(), range_end: range_end.clone(), ..RangeQuery::default() };
+            compares.push((query, value.clone()));
+        }
+    }
+
+    for operation in txn.success.iter().chain(&txn.failure) {
+        if let Some(request_op::Request::RequestTxn(nested)) = &operation.request {
+            compares.extend(value_compares(nested));
+        }
+    }
+    compares
+}
+
+/// Returns the keys that any branch of a command puts or deletes, sorted. Each comes with the end of its range, which
+/// is empty for a single key.
 fn written_by(command: &Command) -> Vec<(Bytes, Bytes)> {
     let mut written: Vec<_> = puts_of(command).puts.into_iter().map(|put| (put.key.clone(), Bytes::new())).collect();
     if let Command::DeleteRange(delete) = command {
@@ -287,6 +344,7 @@ fn written_by(command: &Command) -> Vec<(Bytes, Bytes)> {
             }
         });
     }
+
     written.sort();
     written.dedup();
     written

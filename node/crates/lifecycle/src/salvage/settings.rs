@@ -1,4 +1,4 @@
-//! Mends the records of members, users, leases and plugins that a corrupt table has left incomplete.
+//! Repairs the records of members, users, leases and plugins that a corrupt table has left incomplete.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,19 @@ use kuorum_state::policy::plugins::SavedPolicy;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_store::storage::StorageError;
 
-/// The losses that can be named. There may be more.
+/// The settings that are known to be lost. More may be lost unnoticed.
 #[derive(Default)]
 pub struct LostSettings {
     /// Plugins whose components are lost. They are removed.
     pub plugins: Vec<String>,
-    /// Leases that keys name. They now have the longest TTL.
+    /// Lost leases that keys are attached to. They are granted again with the longest TTL.
     pub leases: BTreeSet<LeaseId>,
 }
 
-/// Gives a store the records without which it does not load. With `lost`, also removes what would make it unusable.
+/// Adds the records that a store needs in order to load, and commits.
+///
+/// `lost` is `Some` if settings may be lost. Authentication without root is then turned off, and broken plugins are
+/// removed and noted in `lost`.
 pub(super) fn make_loadable(
     writer: &mut StoreWriter,
     applied: LastApplied,
@@ -28,42 +31,59 @@ pub(super) fn make_loadable(
 ) -> Result<(), StorageError> {
     let export = writer.store().export()?;
     if export.sys_get(cluster::MEMBERS_KEY)?.is_none() {
-        // A restore replaces the members.
-        Members::new(Vec::new()).to_records().into_iter().for_each(|(name, record)| writer.sys_put(name, record));
+        // An empty list is enough, since a restore replaces the members.
+        for (name, record) in Members::new(Vec::new()).to_records() {
+            writer.sys_put(name, record);
+        }
     }
+
     if let Some(lost) = lost {
         let users = AuthState::from_records(export.sys_scan(auth::RECORD_PREFIX)?);
-        if users.is_some_and(|users| users.check_root(&Author::cluster()).is_err()) {
-            // Without root, nobody could ever mend the users. This turns authentication off, and keeps them.
-            AuthState::default().to_records().into_iter().for_each(|(name, record)| writer.sys_put(&name, record));
+        let has_lost_root = users.is_some_and(|users| users.check_root(&Author::cluster()).is_err());
+        if has_lost_root {
+            // Without root, nobody could ever repair the users. This turns authentication off, and keeps them.
+            for (name, record) in AuthState::default().to_records() {
+                writer.sys_put(&name, record);
+            }
         }
-        let (records, plugins) = SavedPolicy::without_broken(&export)?;
-        lost.plugins = plugins;
-        for (name, record) in records {
+
+        let (policy_changes, broken_plugins) = SavedPolicy::without_broken(&export)?;
+        lost.plugins = broken_plugins;
+        for (name, record) in policy_changes {
             match record {
                 Some(record) => writer.sys_put(&name, record),
                 None => writer.sys_remove(&name),
             }
         }
     }
+
     writer.commit(applied).map(drop)
 }
 
-/// Writes a record for each lease that keys name and `leases` lacks. Returns those leases.
-pub(super) fn add_named_leases(writer: &mut StoreWriter, leases: &Leases) -> BTreeSet<LeaseId> {
-    let mut named = BTreeSet::new();
-    writer.store().leased_keys(&mut |lease, _| named.extend(Some(LeaseId(lease)).filter(|id| !leases.exists(*id))));
-    for id in &named {
+/// Grants the longest TTL to each lease that a key is attached to but that is missing from `leases`. Returns their ids.
+pub(super) fn add_missing_leases(writer: &mut StoreWriter, leases: &Leases) -> BTreeSet<LeaseId> {
+    let mut missing = BTreeSet::new();
+    writer.store().leased_keys(&mut |lease, _| {
+        let id = LeaseId(lease);
+        if !leases.exists(id) {
+            missing.insert(id);
+        }
+    });
+
+    for id in &missing {
         let record = StoredLease { id: *id, ttl_seconds: TTL_SECONDS_MAX, remaining_ttl_seconds: 0 }.to_record();
         writer.sys_put(&record.name, record.value.expect("a granted lease has a record"));
     }
-    named
+    missing
 }
 
-/// Clears the alarm CORRUPT, which would stop the restored cluster.
+/// Clears the CORRUPT alarm, which would stop the restored cluster. NOSPACE alarms stay.
 pub(super) fn clear_corrupt_alarm(writer: &mut StoreWriter) -> Result<(), StorageError> {
-    let (raised, kept) = (Alarms::default(), Alarms::default());
-    raised.recover(&writer.store().sys_get(alarm::RECORD_KEY)?.unwrap_or_default());
+    let record = writer.store().sys_get(alarm::RECORD_KEY)?.unwrap_or_default();
+    let raised = Alarms::default();
+    raised.recover(&record);
+
+    let kept = Alarms::default();
     for alarm in raised.list(AlarmType::Nospace.into()) {
         kept.activate(alarm.member_id, alarm.alarm);
     }

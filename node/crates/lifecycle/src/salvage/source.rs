@@ -24,21 +24,23 @@ pub struct SalvageSource {
     wal_dir: Option<PathBuf>,
 }
 
-/// The reason why the WAL may lack the newest writes.
+/// The reason why the WAL may be missing the newest writes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WalFault {
+    /// The WAL has no segment file.
     Missing,
+    /// The last records of the WAL can't be read.
     LostEnd(WalCorruption),
-    EndsEarly {
-        applied: Index,
-        reached: Index,
-    },
+    /// The WAL ends before the last entry that the store has applied.
+    EndsEarly { applied: Index, reached: Index },
     /// The WAL does not continue the store, and was not used.
     Foreign,
 }
 
+/// The readable parts of a member's store and WAL.
 pub(super) struct Remains {
     pub(super) store: CorruptStore,
+    /// `None` if the data directory has no store.
     pub(super) store_dir: Option<PathBuf>,
     pub(super) other_stores: Vec<PathBuf>,
     pub(super) wal: WalRemains,
@@ -48,45 +50,67 @@ pub(super) struct Remains {
 }
 
 impl SalvageSource {
-    /// `wal_dir` is the member's --wal-dir.
+    /// Selects the directories to salvage. `wal_dir` is the member's --wal-dir.
+    ///
+    /// # Errors
+    /// If `data_dir` is a set-aside copy with its own WAL, and `wal_dir` names another one.
     pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Self, SalvageError> {
-        let name = fs::canonicalize(data_dir).ok().and_then(|dir| Some(dir.file_name()?.to_str()?.to_owned()));
-        let (is_copy, own_wal) = (name.is_some_and(|name| name.starts_with("set-aside-")), data_dir.join("member/wal"));
-        let is_other = |named| fs::canonicalize(&own_wal).is_ok_and(|own| fs::canonicalize(named).ok() != Some(own));
-        match wal_dir {
-            None if is_copy => Ok(Self::set_aside(data_dir)),
-            Some(named) if is_copy && is_other(named) => Err(SalvageError::HasOwnWal(own_wal)),
-            named => Ok(Self { data_dir: data_dir.to_owned(), wal_dir: Some(named.map_or(own_wal, Path::to_owned)) }),
+        let is_copy = is_set_aside_copy(data_dir);
+        let own_wal = data_dir.join("member/wal");
+        let Some(wal_dir) = wal_dir else {
+            if is_copy {
+                return Ok(Self::set_aside(data_dir));
+            }
+            return Ok(Self { data_dir: data_dir.to_owned(), wal_dir: Some(own_wal) });
+        };
+
+        // After a rebuild, the member's --wal-dir holds a new WAL, which does not belong to the copy.
+        if is_copy && let Ok(resolved_own_wal) = fs::canonicalize(&own_wal) {
+            let names_own_wal = fs::canonicalize(wal_dir).is_ok_and(|named| named == resolved_own_wal);
+            if !names_own_wal {
+                return Err(SalvageError::HasOwnWal(own_wal));
+            }
         }
+        Ok(Self { data_dir: data_dir.to_owned(), wal_dir: Some(wal_dir.to_owned()) })
     }
 
-    /// A set-aside copy has its WAL or a link to it, unless the member had lost it.
+    /// Selects a set-aside copy. The copy has its WAL or a link to it, unless the member had lost the WAL.
     pub fn set_aside(copy: &Path) -> Self {
         let wal_dir = copy.join("member/wal");
         let is_lost = fs::symlink_metadata(&wal_dir).is_err_and(|error| error.kind() == ErrorKind::NotFound);
         Self { data_dir: copy.to_owned(), wal_dir: (!is_lost).then_some(wal_dir) }
     }
 
-    /// The revision of the store, and the number of entries in the WAL that it has not applied.
+    /// Returns the revision of the store, and the number of WAL entries that the store has not applied.
     pub(crate) fn extent(&self) -> Result<(Revision, u64), SalvageError> {
         let Remains { store, wal, .. } = self.read()?;
         let applied = store.applied(Base::Recorded).unwrap_or_default().index;
-        Ok((store.last_revision(), last_index(&wal).get().saturating_sub(applied.get())))
+        let unapplied_entries = last_index(&wal).get().saturating_sub(applied.get());
+        Ok((store.last_revision(), unapplied_entries))
     }
 
+    /// Locks the data directory, and reads what is readable of its newest store and its WAL.
+    ///
+    /// # Errors
+    /// If a member runs there, the directory has no data of Kuorum, or the WAL directory is missing.
     pub(super) fn read(&self) -> Result<Remains, SalvageError> {
         let member_dir = self.data_dir.join("member");
         // A restored directory has no lock yet.
         let lock = File::open(member_dir.join("lock")).ok();
-        if lock.as_ref().is_some_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock))) {
+        if let Some(lock) = &lock
+            && let Err(TryLockError::WouldBlock) = lock.try_lock_shared()
+        {
             return Err(SalvageError::InUse(self.data_dir.clone()));
         }
-        let mut stores = store_names(&member_dir)?;
+
+        let stores = store_names(&member_dir)?;
         if stores.is_empty() && member_dir.join("snap/db").is_file() {
             return Err(SalvageError::EtcdData(self.data_dir.clone()));
         }
+
         let disk: Arc<dyn Disk> = match &self.wal_dir {
             Some(dir) if dir.is_dir() => Arc::new(FileDisk::open_to_read(dir).map_err(SalvageError::io(dir))?),
+            // The WAL may be elsewhere, or on a disk that is not mounted.
             Some(dir) if !stores.is_empty() || dir.is_symlink() => return Err(SalvageError::NoWal(dir.clone())),
             Some(_) | None => Arc::new(MemDisk::new()),
         };
@@ -94,29 +118,35 @@ impl SalvageSource {
         if stores.is_empty() && !wal.has_segments() {
             return Err(SalvageError::NoData(self.data_dir.clone()));
         }
-        let (name, store) = newest_store(&member_dir, &stores)?;
-        let has_store = stores.extract_if(.., |(_, other)| *other == name).count() > 0;
-        let mut wal_fault = judge_wal(&store, &wal)?;
+
+        let (store_name, store) = newest_store(&member_dir, &stores)?;
+        let mut store_dir = None;
+        let mut other_stores = Vec::new();
+        for (_, name) in &stores {
+            if *name == store_name {
+                store_dir = Some(member_dir.join(name));
+            } else {
+                other_stores.push(member_dir.join(name));
+            }
+        }
+
+        let mut wal_fault = find_wal_fault(&store, &wal)?;
         if wal_fault == Some(WalFault::Foreign) {
             wal = WalRemains::read(Arc::new(MemDisk::new()))?;
         }
-        // A crash may come between the arrival of a Raft snapshot and its mark in the WAL.
+        // A crash may come between the arrival of a Raft snapshot and its mark in the WAL. No write is lost then.
         let is_just_received =
-            store.applied(Base::Recorded).is_some_and(|applied| Some(applied.index) == received_at(&name));
-        wal_fault.take_if(|fault| is_just_received && matches!(fault, WalFault::EndsEarly { .. }));
-        Ok(Remains {
-            store,
-            store_dir: has_store.then(|| member_dir.join(name)),
-            other_stores: stores.iter().map(|(_, name)| member_dir.join(name)).collect(),
-            wal,
-            wal_fault,
-            _lock: lock,
-        })
+            store.applied(Base::Recorded).is_some_and(|applied| Some(applied.index) == snapshot_index_of(&store_name));
+        if is_just_received && matches!(wal_fault, Some(WalFault::EndsEarly { .. })) {
+            wal_fault = None;
+        }
+
+        Ok(Remains { store, store_dir, other_stores, wal, wal_fault, _lock: lock })
     }
 }
 
 impl Remains {
-    /// The fingerprint of the entries that the member knew to be committed.
+    /// Returns the fingerprint of the Raft entries that the member knew to be committed.
     pub(super) fn fingerprint(&self) -> Result<LogFingerprint, SalvageError> {
         let applied = self.store.applied(Base::Recorded).unwrap_or_default();
         let mut log = LogFingerprint::new(self.store.sys_get(fingerprint::RECORD_KEY)?, applied);
@@ -127,82 +157,127 @@ impl Remains {
         Ok(log)
     }
 
-    /// Whether the WAL has all entries from the one after `applied` to its end, and all that the store has applied.
+    /// Returns true if the WAL has no gap after entry `applied`, and reaches the last entry that the store has applied.
     pub(super) fn has_all_entries_after(&self, applied: Index) -> bool {
-        let needed = self.store.applied(Base::Recorded).map_or(applied, |recorded| recorded.index);
-        self.wal.runs().last().is_some_and(|run| *run.start() <= applied.next() && *run.end() >= needed)
+        let needed_through = self.store.applied(Base::Recorded).map_or(applied, |recorded| recorded.index);
+        self.wal.runs().last().is_some_and(|run| *run.start() <= applied.next() && *run.end() >= needed_through)
     }
 }
 
-/// The index of the Raft snapshot that a store of this name was made from. 0 for a member's first store.
-fn received_at(name: &str) -> Option<Index> {
-    let index = if name == FIRST_STORE { 0 } else { u64::from_str_radix(name.strip_prefix("store-")?, 16).ok()? };
-    Some(Index::new(index))
+/// Returns true if the directory's name, with links resolved, is that of a set-aside copy.
+fn is_set_aside_copy(data_dir: &Path) -> bool {
+    let Ok(resolved) = fs::canonicalize(data_dir) else { return false };
+    let name = resolved.file_name().and_then(|name| name.to_str());
+    name.is_some_and(|name| name.starts_with("set-aside-"))
 }
 
-/// The stores in a directory, each with [`received_at`], newest first.
+/// Returns the index of the Raft snapshot that a store of this name was made from, or 0 for a member's first store.
+/// Returns `None` if the name is not that of a store.
+fn snapshot_index_of(name: &str) -> Option<Index> {
+    if name == FIRST_STORE {
+        return Some(Index::new(0));
+    }
+    let hex = name.strip_prefix("store-")?;
+    u64::from_str_radix(hex, 16).ok().map(Index::new)
+}
+
+/// Lists the stores in a directory, newest first, each with the index of its Raft snapshot. A missing directory has
+/// no stores.
 fn store_names(member_dir: &Path) -> Result<Vec<(Index, String)>, SalvageError> {
     let entries = match fs::read_dir(member_dir) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(Vec::new()),
         entries => entries.map_err(SalvageError::io(member_dir))?,
     };
-    let mut names = Vec::new();
+
+    let mut stores = Vec::new();
     for entry in entries {
-        let name = entry.map_err(SalvageError::io(member_dir))?.file_name().to_string_lossy().into_owned();
-        names.extend(received_at(&name).map(|index| (index, name)));
-    }
-    names.sort_by(|one, other| other.cmp(one));
-    Ok(names)
-}
-
-/// The newest store that has a state record, or else the newest. One that is still being received has none.
-fn newest_store(member_dir: &Path, stores: &[(Index, String)]) -> Result<(String, CorruptStore), SalvageError> {
-    let read = |name: &str| {
-        let store = CorruptStore::read(&member_dir.join(name), &member_dir.join(checkpoint_name(name)))?;
-        Ok::<_, SalvageError>((name.to_owned(), store))
-    };
-    let mut newest = None;
-    for (_, name) in stores {
-        let found = read(name)?;
-        if found.1.applied(Base::Recorded).is_some() {
-            return Ok(found);
+        let entry = entry.map_err(SalvageError::io(member_dir))?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if let Some(index) = snapshot_index_of(&name) {
+            stores.push((index, name));
         }
-        newest.get_or_insert(found);
     }
-    newest.map_or_else(|| read(FIRST_STORE), Ok)
+    stores.sort_by(|one, other| other.cmp(one));
+    Ok(stores)
 }
 
+/// Reads the newest store that has recorded its applied index, and returns it with its name. A store that was still
+/// being received has no such record. Falls back to the newest store, and then to an empty one.
+fn newest_store(member_dir: &Path, stores: &[(Index, String)]) -> Result<(String, CorruptStore), SalvageError> {
+    let mut fallback = None;
+    for (_, name) in stores {
+        let store = read_store(member_dir, name)?;
+        if store.applied(Base::Recorded).is_some() {
+            return Ok((name.clone(), store));
+        }
+        if fallback.is_none() {
+            fallback = Some((name.clone(), store));
+        }
+    }
+
+    match fallback {
+        Some(newest) => Ok(newest),
+        None => Ok((FIRST_STORE.to_owned(), read_store(member_dir, FIRST_STORE)?)),
+    }
+}
+
+/// Reads what is readable of the store with this name, and of its index checkpoint.
+fn read_store(member_dir: &Path, name: &str) -> Result<CorruptStore, SalvageError> {
+    Ok(CorruptStore::read(&member_dir.join(name), &member_dir.join(checkpoint_name(name)))?)
+}
+
+/// Returns the highest index that the WAL is known to have reached, whether or not that entry is readable.
 fn last_index(wal: &WalRemains) -> Index {
-    wal.runs().last().map_or(wal.reached, |run| wal.reached.max(*run.end()))
+    match wal.runs().last() {
+        Some(last_run) => wal.reached.max(*last_run.end()),
+        None => wal.reached,
+    }
 }
 
-fn judge_wal(store: &CorruptStore, wal: &WalRemains) -> Result<Option<WalFault>, SalvageError> {
-    let identity = store.sys_get(cluster::IDENTITY_KEY)?.and_then(|record| serde_json::from_slice(&record).ok());
-    let is_of_another = identity.zip(wal.metadata).is_some_and(|(identity, metadata): (MemberIdentity, _)| {
-        (identity.cluster_id.0, identity.member_id.0) != (metadata.cluster_id, metadata.node_id)
-    });
+/// Returns why the WAL may be missing the newest writes. `None` means that it continues the store, and ends cleanly.
+fn find_wal_fault(store: &CorruptStore, wal: &WalRemains) -> Result<Option<WalFault>, SalvageError> {
+    let identity_record = store.sys_get(cluster::IDENTITY_KEY)?;
+    let identity: Option<MemberIdentity> = identity_record.and_then(|record| serde_json::from_slice(&record).ok());
+    if !wal.has_segments() {
+        return Ok(Some(WalFault::Missing));
+    }
+
+    if let Some(identity) = identity
+        && let Some(metadata) = wal.metadata
+        && (identity.cluster_id.0 != metadata.cluster_id || identity.member_id.0 != metadata.node_id)
+    {
+        return Ok(Some(WalFault::Foreign));
+    }
+
+    // A WAL that disagrees with the store, and ends in an earlier term, has entries that a later leader replaced.
     let applied = store.applied(Base::Recorded).unwrap_or_default();
     let reached = last_index(wal);
-    let has_other_log = wal.term(applied.index).is_some_and(|term| term != applied.term) && reached > applied.index;
-    Ok(match &wal.lost_end {
-        _ if !wal.has_segments() => Some(WalFault::Missing),
-        _ if is_of_another || (has_other_log && wal.term(reached) < Some(applied.term)) => Some(WalFault::Foreign),
-        Some(corruption) => Some(WalFault::LostEnd(corruption.clone())),
-        None => (reached < applied.index).then_some(WalFault::EndsEarly { applied: applied.index, reached }),
-    })
+    let has_other_term = wal.term(applied.index).is_some_and(|term| term != applied.term);
+    if has_other_term && reached > applied.index && wal.term(reached) < Some(applied.term) {
+        return Ok(Some(WalFault::Foreign));
+    }
+
+    if let Some(corruption) = &wal.lost_end {
+        return Ok(Some(WalFault::LostEnd(corruption.clone())));
+    }
+    if reached < applied.index {
+        return Ok(Some(WalFault::EndsEarly { applied: applied.index, reached }));
+    }
+    Ok(None)
 }
 
 impl fmt::Display for WalFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Missing => write!(f, "it has no segment"),
+            Self::Missing => write!(f, "it has no segment file"),
             Self::LostEnd(corruption) => corruption.fmt(f),
             Self::EndsEarly { applied, reached } => {
                 write!(f, "the store ends with entry {applied}, and the WAL with entry {reached}")
             }
-            Self::Foreign => {
-                write!(f, "it does not continue this store, and was not used; salvage it without the store too")
-            }
+            Self::Foreign => f.write_str(
+                "it does not belong to this store, and was not used. To read the WAL, salvage a copy of it without \
+                     the store",
+            ),
         }
     }
 }

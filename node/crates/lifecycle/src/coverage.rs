@@ -1,7 +1,10 @@
 //! Compares a set-aside copy with the live store. Only [`Coverage::Complete`] allows the copy's deletion.
 //!
-//! A child process salvages the copy, and lists its versions with their digests. So neither a panic nor a lack of
-//! memory there ends the member, and the replay counts in none of its metrics. The member merges that list with its
+//! A *set-aside copy* is the former data of a member, which a rebuild has kept. The *live store* is the member's
+//! present store. The copy is *covered* if the live store has everything that the copy holds.
+//!
+//! A child process salvages the copy, and lists its versions with their digests. So a panic or an out-of-memory kill
+//! there does not end the member, and the replay does not count in its metrics. The member merges that list with its
 //! own, see [`decide`].
 
 mod decision;
@@ -29,7 +32,10 @@ use crate::salvage::{self, Salvage, SalvageError, SalvageSource, WalFault};
 pub const LIST_ARGUMENT: &str = "list-set-aside";
 /// The directory of the salvaged store, below the caller's.
 const SCRATCH_DIR: &str = "comparison";
+/// The exit code of a Rust process that has panicked.
+const PANIC_EXIT_CODE: i32 = 101;
 
+/// The result of comparing a set-aside copy with the live store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Comparison {
     /// The copy's revision, with its WAL. `None` if it could not be read.
@@ -40,108 +46,153 @@ pub struct Comparison {
 }
 
 impl Comparison {
+    /// Returns a result that proves nothing, and asks for a later comparison.
     fn postponed(reason: String) -> Self {
         Self { revision: None, coverage: Coverage::Unproved(reason), is_transient: true }
     }
 }
 
-/// Compares the data directory `copy` with the live store as it is now. Blocks, and keeps the live store's present
-/// files meanwhile. Works in a directory of its own below `work_dir`, which needs space for two copies of the store,
-/// and removes it.
+/// Compares the data directory `copy` with the live store as it is now. A failure gives [`Coverage::Unproved`].
+///
+/// The call blocks, and keeps the live store's present files meanwhile. It works in a directory of its own below
+/// `work_dir`, which needs disk space for two copies of the store, and removes that directory.
 pub fn compare(copy: &Path, live: &Store, work_dir: &Path) -> Comparison {
     let scratch = work_dir.join(SCRATCH_DIR);
-    // Taken first, since each compaction removes evidence.
-    let compared = live.export().map_err(io::Error::other).and_then(|live| {
-        remove_scratch(&scratch)?;
-        std::fs::create_dir_all(&scratch)?;
-        compare_in_child(copy, live, &scratch)
-    });
-    let compared = compared.and_then(|comparison| remove_scratch(&scratch).map(|()| comparison));
-    compared.unwrap_or_else(|error| {
-        // The next comparison tries again.
-        remove_scratch(&scratch).ok();
-        Comparison::postponed(format!("the comparison has failed: {error}"))
-    })
+    match compare_in_scratch(copy, live, &scratch) {
+        Ok(comparison) => comparison,
+        Err(error) => {
+            // If this fails too, the next comparison removes the directory.
+            remove_scratch(&scratch).ok();
+            Comparison::postponed(format!("the comparison with the cluster's data failed: {error}"))
+        }
+    }
 }
 
+/// Creates `scratch`, compares the copy with the live store there, and removes `scratch` after a success.
+fn compare_in_scratch(copy: &Path, live: &Store, scratch: &Path) -> io::Result<Comparison> {
+    // The export is taken first, since each compaction removes evidence.
+    let live = live.export().map_err(io::Error::other)?;
+    remove_scratch(scratch)?;
+    std::fs::create_dir_all(scratch)?;
+
+    let comparison = compare_in_child(copy, live, scratch)?;
+    remove_scratch(scratch)?;
+    Ok(comparison)
+}
+
+/// Removes the scratch directory of a comparison, if it exists.
 fn remove_scratch(scratch: &Path) -> io::Result<()> {
-    if scratch.exists() { removal::remove_dir_all(scratch) } else { Ok(()) }
+    if !scratch.exists() {
+        return Ok(());
+    }
+    assert!(scratch.ends_with(SCRATCH_DIR), "{} is not the scratch directory of a comparison", scratch.display());
+    removal::remove_dir_all(scratch)
 }
 
+/// Starts a child process that lists the copy, and compares its output with the live store.
 fn compare_in_child(copy: &Path, live: StoreExport, scratch: &Path) -> io::Result<Comparison> {
     let mut command = child::command();
     command.arg(LIST_ARGUMENT).args([copy, scratch]).stdin(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn()?;
+
     // The pipe is closed on return, which ends a child that still writes.
-    let compared = judge(BufReader::new(child.stdout.take().expect("it is piped")), live);
+    let listing = BufReader::new(child.stdout.take().expect("the child's output is piped"));
+    let comparison = compare_listing(listing, live);
     let status = child.wait()?;
-    let has_crashed = status.code() == Some(101) || status.signal() == Some(Signal::ABORT.as_raw());
+
+    // The same copy would crash the child again, so this result is final.
+    let has_crashed = status.code() == Some(PANIC_EXIT_CODE) || status.signal() == Some(Signal::ABORT.as_raw());
     if has_crashed {
-        let coverage = Coverage::Unproved(format!("the process that reads the copy has crashed ({status})"));
+        let coverage = Coverage::Unproved(format!("the process that reads the copy crashed ({status})"));
         return Ok(Comparison { revision: None, coverage, is_transient: false });
     }
-    compared
+    comparison
 }
 
-/// Compares a copy's listing with the live store.
-fn judge(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison> {
-    let (revision, copy) = match listing::read_head(&mut listing)? {
+/// Compares a copy's listing with the live store. Fails if the listing is truncated, or the live store can't be read.
+fn compare_listing(mut listing: impl BufRead, live: StoreExport) -> io::Result<Comparison> {
+    let (revision, copy_summary) = match listing::read_head(&mut listing)? {
         Head::Listed { revision, summary } => (revision, summary),
         Head::Empty => return Ok(Comparison { revision: None, coverage: Coverage::Complete, is_transient: false }),
         Head::Unread { revision, reason, is_transient } => {
             return Ok(Comparison { revision, coverage: Coverage::Unproved(reason), is_transient });
         }
     };
-    // The error of a corrupt value names its key.
-    let unreadable = |_| io::Error::other("the live store can't be read");
+
+    // The cause is dropped, since the error of a corrupt value names its key.
+    let unreadable = |_| io::Error::other("this member's current store can't be read");
     let live_summary = summary(&live).map_err(unreadable)?;
     let live_versions = versions(live).map(|found| found.map_err(unreadable));
     let copy_versions = std::iter::from_fn(|| listing::read_version(&mut listing).transpose());
-    let coverage = decide(&copy, copy_versions, &live_summary, live_versions)?;
+
+    let coverage = decide(&copy_summary, copy_versions, &live_summary, live_versions)?;
     Ok(Comparison { revision: Some(revision), coverage, is_transient: false })
 }
 
-/// Runs the child of [`compare`] with the arguments after [`LIST_ARGUMENT`].
+/// Runs as the child process of [`compare`]: writes the listing of a copy to standard output. `arguments` are those
+/// after [`LIST_ARGUMENT`].
 pub fn list_in_child(arguments: &[OsString]) -> ExitCode {
     let [copy, scratch] = arguments else { return ExitCode::FAILURE };
-    child::inherit_disk_reserve(Path::new(scratch));
+    let copy = Path::new(copy);
+    let scratch = Path::new(scratch);
+
+    child::inherit_disk_reserve(scratch);
     throttle::lower_priority(throttle::NICENESS);
-    let listed = child::attach()
-        .and_then(|()| child::limit(Resource::Core, 0))
-        .and_then(|()| list(Path::new(copy), Path::new(scratch), BufWriter::new(io::stdout().lock())));
-    if listed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if child::attach().is_err() || child::limit(Resource::Core, 0).is_err() {
+        return ExitCode::FAILURE;
+    }
+
+    match list(copy, scratch, BufWriter::new(io::stdout().lock())) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
 }
 
+/// Salvages `copy` into `scratch`, and writes its listing to `out`. If the copy is empty or can't be compared, the
+/// listing has only a head that says so.
 fn list(copy: &Path, scratch: &Path, mut out: impl Write) -> io::Result<()> {
-    let unread =
-        |revision, reason: &str, is_transient| Head::Unread { revision, reason: reason.to_owned(), is_transient };
     let Salvage { store, placeholder, findings } = match salvage::salvage(&SalvageSource::set_aside(copy), scratch) {
         Ok(salvage) => salvage,
-        Err(SalvageError::NoData(_)) if copy.is_dir() => return listing::write_head(&mut out, &Head::Empty),
-        Err(error) if error.is_no_space() => {
-            return listing::write_head(&mut out, &unread(None, "the disk has no space for the comparison", true));
-        }
-        Err(error) => return listing::write_head(&mut out, &unread(None, &error.to_string(), error.is_transient())),
+        Err(error) => return listing::write_head(&mut out, &head_of_failure(copy, &error)),
     };
-    let revision = match (findings.replay.exact_through, &findings.wal_fault) {
-        (Some(_), _) => CopyRevision::Estimated(findings.revision.0),
-        (None, Some(WalFault::LostEnd(_))) => CopyRevision::AtLeast(findings.revision.0),
-        (None, _) => CopyRevision::Exact(findings.revision.0),
+
+    let revision = if findings.replay.exact_through.is_some() {
+        CopyRevision::Estimated(findings.revision.0)
+    } else if matches!(findings.wal_fault, Some(WalFault::LostEnd(_))) {
+        CopyRevision::AtLeast(findings.revision.0)
+    } else {
+        CopyRevision::Exact(findings.revision.0)
     };
+
+    // Data that the salvage has not read may hold writes, so a listing would prove nothing.
     if findings.has_read_errors {
-        return listing::write_head(&mut out, &unread(Some(revision), "the disk fails reads of the copy", true));
+        let reason = "the disk returns read errors for the copy".to_owned();
+        return listing::write_head(&mut out, &Head::Unread { revision: Some(revision), reason, is_transient: true });
     }
     if !findings.other_stores.is_empty() || findings.wal_fault == Some(WalFault::Foreign) {
-        let reason = "the copy has several stores, or a WAL that does not continue its store";
-        return listing::write_head(&mut out, &unread(Some(revision), reason, false));
+        let reason = "the copy has several stores, or a WAL that does not belong to its store".to_owned();
+        return listing::write_head(&mut out, &Head::Unread { revision: Some(revision), reason, is_transient: false });
     }
+
     let export = store.export().map_err(io::Error::other)?;
     let summary = summary(&export).map_err(io::Error::other)?.with_findings(&findings);
     listing::write_head(&mut out, &Head::Listed { revision, summary })?;
-    for version in listing::versions_without(export, Some(placeholder)) {
+    for version in listing::versions_with_losses(export, Some(placeholder)) {
         listing::write_version(&mut out, &version.map_err(io::Error::other)?)?;
     }
     listing::write_end(&mut out)
+}
+
+/// Returns the head of the listing for a copy whose salvage failed.
+fn head_of_failure(copy: &Path, error: &SalvageError) -> Head {
+    if matches!(error, SalvageError::NoData(_)) && copy.is_dir() {
+        return Head::Empty;
+    }
+    if error.is_no_space() {
+        let reason = "the disk has no space for the comparison".to_owned();
+        return Head::Unread { revision: None, reason, is_transient: true };
+    }
+    Head::Unread { revision: None, reason: error.to_string(), is_transient: error.is_transient() }
 }
 
 #[cfg(test)]
@@ -213,7 +264,7 @@ mod tests {
         let copy = dir.path().join("copy");
         drop(member(&copy, "abcd", 2));
         let [later, fork] = ["abcde", "abcxd"].map(|keys| member(&dir.path().join(keys), keys, 5));
-        let judged = |live: &Store| judge(&listed(&copy)[..], live.export().unwrap()).unwrap();
+        let judged = |live: &Store| compare_listing(&listed(&copy)[..], live.export().unwrap()).unwrap();
         for lost in ["keyspaces/1/tables", "keyspaces/3", "."] {
             assert_eq!(
                 judged(&later),
@@ -230,7 +281,7 @@ mod tests {
             fs::remove_dir_all(copy.join("member/store").join(lost).components().as_path()).unwrap();
         }
         let listing = listed(&copy);
-        assert!((0..listing.len()).all(|cut| judge(&listing[..cut], later.export().unwrap()).is_err()));
+        assert!((0..listing.len()).all(|cut| compare_listing(&listing[..cut], later.export().unwrap()).is_err()));
         fs::remove_dir_all(copy.join("member/wal")).unwrap();
         assert_eq!(judged(&fork).coverage, Coverage::Complete);
         std::os::unix::fs::symlink(dir.path().join("unmounted"), copy.join("member/wal")).unwrap();
@@ -244,7 +295,7 @@ mod tests {
         drop(member(copy.path(), "abc", 1));
         corrupt(copy.path(), b"value of c");
         let fork = member(live.path(), "abx", 3);
-        let compared = judge(&listed(copy.path())[..], fork.export().unwrap()).unwrap();
+        let compared = compare_listing(&listed(copy.path())[..], fork.export().unwrap()).unwrap();
         assert!(matches!(compared.coverage, Coverage::Unproved(_)), "{compared:?}");
         assert_eq!(compared.revision, Some(CopyRevision::AtLeast(3)));
     }

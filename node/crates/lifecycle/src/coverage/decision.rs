@@ -10,9 +10,10 @@ use std::iter::Peekable;
 
 use kuorum_member::member_state::Coverage;
 use kuorum_state::fingerprint::LogFingerprint;
-use kuorum_store::mvcc::revision::ChangeId;
+use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use serde::{Deserialize, Serialize};
 
+/// One put or deletion of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Version {
     pub key: Vec<u8>,
@@ -29,7 +30,7 @@ pub enum Content {
     Lost,
 }
 
-/// A store apart from its versions.
+/// Everything about a store that a comparison needs, except its versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub revision: i64,
@@ -42,7 +43,7 @@ pub struct Summary {
     pub uncommitted_entries: usize,
     /// Whether a copy's WAL ends in corrupt records. Their bytes remain, and no later write shows their history.
     pub has_corrupt_end: bool,
-    /// It covers only the entries that are known to be committed.
+    /// The fingerprint of the Raft log. It covers only the entries that are known to be committed.
     pub log: LogFingerprint,
     pub users: Settings,
     pub plugins: Settings,
@@ -56,12 +57,27 @@ pub struct Settings {
     pub digests: BTreeSet<u128>,
 }
 
-/// The place of a copy's version in the live store.
+/// The result of looking for a copy's version in the live store.
 enum Finding {
     Found,
     /// A compaction may have removed it.
     Compacted,
-    Lacking,
+    Missing,
+}
+
+/// The result of looking for all of a copy's versions in the live store.
+#[derive(Default)]
+struct Evidence {
+    /// Whether the copy has any version whose content is known.
+    has_writes: bool,
+    /// Whether the copy has a version that is not in the live store, and that no compaction explains.
+    has_missing_writes: bool,
+    /// The revision of the copy's newest version that the live store has too.
+    newest_found: Option<Revision>,
+    /// The revision of the newest put that is current in the copy, and may be compacted in the live store.
+    newest_compacted_put: Option<Revision>,
+    /// The number of live versions that the copy would have too if it were of the same history.
+    foreign_writes: u64,
 }
 
 /// Walks through the live versions, in step with those of the copy.
@@ -71,11 +87,12 @@ struct LiveVersions<'a, I: Iterator> {
     compacted: i64,
     /// The last version that was passed.
     passed: Option<Version>,
-    /// The versions that the copy would have too if it were of the same history.
+    /// The number of passed versions that the copy would have too if it were of the same history.
     foreign: u64,
 }
 
-/// Both lists must be in key order, with each key's newest version first.
+/// Decides whether the live store covers the copy. Both lists must be in key order, with each key's newest version
+/// first.
 ///
 /// # Errors
 /// The first error in either list.
@@ -86,113 +103,184 @@ pub fn decide<E>(
     live_versions: impl Iterator<Item = Result<Version, E>>,
 ) -> Result<Coverage, E> {
     let versions = live_versions.peekable();
-    let mut live_versions = LiveVersions { versions, copy, compacted: live.compacted, passed: None, foreign: 0 };
-    let (mut lacks_writes, mut has_writes, mut newest_found, mut newest_current) = (false, false, None, None);
-    let mut last_key = None;
-    for version in copy_versions {
-        let version = version?;
-        let (finding, revision) = (live_versions.find(&version)?, Some(version.id.main));
-        let is_current = last_key.as_ref() != Some(&version.key);
-        last_key = Some(version.key);
-        match (version.content, finding) {
-            (Content::Lost, _) => continue,
-            (_, Finding::Found) => newest_found = newest_found.max(revision),
-            (_, Finding::Lacking) => lacks_writes = true,
-            (Content::Put(_), Finding::Compacted) if is_current => newest_current = newest_current.max(revision),
-            (Content::Put(_) | Content::Deletion, Finding::Compacted) => {}
-        }
-        has_writes = true;
-    }
-    live_versions.pass_while(|_| has_writes)?;
-    let settings = [("users or roles", &copy.users, &live.users), ("plugins", &copy.plugins, &live.plugins)];
-    let differs = |copy: &Settings, live: &Settings| !copy.digests.is_subset(&live.digests);
-    let is_ahead = |(_, copy, live): &&(&str, &Settings, &Settings)| {
-        copy.generation > live.generation || (copy.generation == live.generation && differs(copy, live))
-    };
-    let needs_proof = has_writes || settings.iter().any(|(_, copy, live)| differs(copy, live));
-    let is_unmatched = needs_proof && (newest_found.is_none() || newest_found < newest_current);
-    Ok(if lacks_writes {
-        Coverage::Lacking(lacking_text(copy))
-    } else if let Some((what, ..)) = settings.iter().find(is_ahead) {
-        Coverage::Lacking(format!("the cluster lacks changes of {what}"))
-    } else if copy.log.contradicts(&live.log) {
-        let text = "the cluster has committed other Raft entries in the place of its own".to_owned();
-        if is_unmatched { Coverage::Lacking(text) } else { Coverage::Unproved(text) }
-    } else if copy.has_corrupt_end {
-        Coverage::Unproved("its last WAL records are corrupt, and can't be compared".to_owned())
-    } else if has_writes && live_versions.foreign > 0 {
-        Coverage::Unproved(format!("the cluster has {} other writes at the copy's revisions", live_versions.foreign))
-    } else if is_unmatched {
-        Coverage::Unproved(match has_writes {
-            true => {
-                format!(
-                    "the cluster lacks its newest writes, which were either lost, or replaced and compacted \
-                     (up to revision {})",
-                    live.compacted
-                )
-            }
-            false => {
-                "the copy has other users or plugins, and no write that shows it to be of the same history".to_owned()
-            }
-        })
-    } else {
-        Coverage::Complete
-    })
+    let live_versions = LiveVersions { versions, copy, compacted: live.compacted, passed: None, foreign: 0 };
+    let evidence = gather_evidence(copy_versions, live_versions)?;
+    Ok(coverage_from(&evidence, copy, live))
 }
 
-/// Has no count: a compaction or a revision bump hides the loss of new keys.
-fn lacking_text(copy: &Summary) -> String {
+/// Looks for each version of the copy among the live versions.
+fn gather_evidence<E>(
+    copy_versions: impl Iterator<Item = Result<Version, E>>,
+    mut live_versions: LiveVersions<'_, impl Iterator<Item = Result<Version, E>>>,
+) -> Result<Evidence, E> {
+    let mut evidence = Evidence::default();
+    let mut previous_key = None;
+    for version in copy_versions {
+        let version = version?;
+        let finding = live_versions.find(&version)?;
+        let is_current = previous_key.as_ref() != Some(&version.key);
+        previous_key = Some(version.key);
+        if version.content == Content::Lost {
+            continue;
+        }
+
+        evidence.has_writes = true;
+        let revision = Some(version.id.main);
+        match finding {
+            Finding::Found => evidence.newest_found = evidence.newest_found.max(revision),
+            Finding::Missing => evidence.has_missing_writes = true,
+            Finding::Compacted => {
+                if is_current && matches!(version.content, Content::Put(_)) {
+                    evidence.newest_compacted_put = evidence.newest_compacted_put.max(revision);
+                }
+            }
+        }
+    }
+
+    // The live keys after the copy's last one may be foreign too. That matters only if the copy has writes.
+    live_versions.pass_while(|_| evidence.has_writes)?;
+    evidence.foreign_writes = live_versions.foreign;
+    Ok(evidence)
+}
+
+/// Returns the coverage that the evidence and the two summaries prove. Proof of a loss comes before any doubt.
+fn coverage_from(evidence: &Evidence, copy: &Summary, live: &Summary) -> Coverage {
+    if evidence.has_missing_writes {
+        return Coverage::Lacking(missing_writes_text(copy));
+    }
+    if copy.users.is_ahead_of(&live.users) {
+        return Coverage::Lacking("changes of users or roles are missing in the cluster".to_owned());
+    }
+    if copy.plugins.is_ahead_of(&live.plugins) {
+        return Coverage::Lacking("changes of plugins are missing in the cluster".to_owned());
+    }
+
+    // Only a common write shows a common history. It must not be older than any of the copy's current puts.
+    let has_other_settings = !copy.users.is_within(&live.users) || !copy.plugins.is_within(&live.plugins);
+    let needs_proof = evidence.has_writes || has_other_settings;
+    let has_proof = evidence.newest_found.is_some() && evidence.newest_found >= evidence.newest_compacted_put;
+    let is_proof_missing = needs_proof && !has_proof;
+
+    if copy.log.contradicts(&live.log) {
+        let text = "the copy and the cluster committed different Raft entries at the same index".to_owned();
+        return if is_proof_missing { Coverage::Lacking(text) } else { Coverage::Unproved(text) };
+    }
+    if copy.has_corrupt_end {
+        return Coverage::Unproved("the copy's last WAL records are corrupt, and can't be compared".to_owned());
+    }
+    if evidence.has_writes && evidence.foreign_writes > 0 {
+        let count = evidence.foreign_writes;
+        return Coverage::Unproved(format!("the cluster has {count} other writes at the copy's revisions"));
+    }
+    if !is_proof_missing {
+        return Coverage::Complete;
+    }
+
+    if evidence.has_writes {
+        return Coverage::Unproved(format!(
+            "the copy's newest writes are not in the cluster. They were either lost, or overwritten and compacted \
+             (up to revision {})",
+            live.compacted
+        ));
+    }
+    let text = "the copy has other users or plugins than the cluster, and no keys to compare";
+    Coverage::Unproved(text.to_owned())
+}
+
+impl Settings {
+    /// Returns true if `live` has every record of these settings unchanged.
+    fn is_within(&self, live: &Self) -> bool {
+        self.digests.is_subset(&live.digests)
+    }
+
+    /// Returns true if these settings have changes that `live` can't have had: they are of a later generation, or
+    /// differ in the same generation.
+    fn is_ahead_of(&self, live: &Self) -> bool {
+        self.generation > live.generation || (self.generation == live.generation && !self.is_within(live))
+    }
+}
+
+/// Describes a copy whose writes are missing in the cluster. The text gives no count, since a compaction or a revision
+/// bump hides the loss of new keys.
+fn missing_writes_text(copy: &Summary) -> String {
     match copy.uncommitted_entries {
         0 => "keys differ".to_owned(),
-        _ => "keys differ, and its last entries were not marked as committed".to_owned(),
+        _ => "keys differ, and the copy's last WAL entries were not marked as committed".to_owned(),
     }
 }
 
 impl<E, I: Iterator<Item = Result<Version, E>>> LiveVersions<'_, I> {
+    /// Advances to the place of `wanted`, a version of the copy, and returns whether the live store has it.
+    ///
+    /// A version after a lost entry has no exact revision. It is matched by content, among the live versions after the
+    /// last exact revision.
     fn find(&mut self, wanted: &Version) -> Result<Finding, E> {
-        let (exact_through, compacted) = (self.copy.exact_through, self.compacted);
+        let exact_through = self.copy.exact_through;
         let is_exact = wanted.id.main.0 <= exact_through;
-        let is_newer = |live: &Version| match is_exact {
-            true => live.id > wanted.id,
-            false => {
-                live.id.main.0 > exact_through && live.content != wanted.content && wanted.content != Content::Lost
-            }
+        self.pass_while(|live| comes_before(live, wanted, exact_through))?;
+
+        let next_of_key = match self.versions.peek() {
+            Some(Ok(next)) if next.key == wanted.key => Some(next.clone()),
+            Some(_) | None => None,
         };
-        self.pass_while(|live| live.key < wanted.key || (live.key == wanted.key && is_newer(live)))?;
-        let next =
-            self.versions.peek().and_then(|next| next.as_ref().ok()).filter(|next| next.key == wanted.key).cloned();
-        let is_in_place = |next: &Version| if is_exact { next.id == wanted.id } else { next.id.main.0 > exact_through };
-        if let Some(next) =
-            next.as_ref().filter(|next| is_in_place(next) && (is_exact || wanted.content != Content::Lost))
-        {
-            self.passed = self.versions.next().transpose()?;
-            return Ok(if next.content == wanted.content { Finding::Found } else { Finding::Lacking });
+        if let Some(next) = &next_of_key {
+            let is_counterpart = if is_exact {
+                next.id == wanted.id
+            } else {
+                next.id.main.0 > exact_through && wanted.content != Content::Lost
+            };
+            if is_counterpart {
+                self.passed = self.versions.next().transpose()?;
+                return Ok(if next.content == wanted.content { Finding::Found } else { Finding::Missing });
+            }
         }
-        let is_compacted = if is_exact { wanted.id.main.0 <= compacted } else { exact_through < compacted };
+
+        // The version is absent, which only a compaction can explain.
+        let compacted = self.compacted;
+        let is_in_compacted_range = if is_exact { wanted.id.main.0 <= compacted } else { exact_through < compacted };
         let is_superseded =
             self.passed.as_ref().is_some_and(|newer| newer.key == wanted.key && newer.id.main.0 <= compacted);
         // A compaction that has removed the wanted version has removed all older ones.
-        let has_older_put = next.is_some_and(|next| next.content != Content::Deletion);
-        Ok(if is_compacted && (is_superseded || !has_older_put) { Finding::Compacted } else { Finding::Lacking })
+        let has_older_put = next_of_key.is_some_and(|next| next.content != Content::Deletion);
+        if is_in_compacted_range && (is_superseded || !has_older_put) {
+            Ok(Finding::Compacted)
+        } else {
+            Ok(Finding::Missing)
+        }
     }
 
-    /// Passes versions that the copy does not have.
-    fn pass_while(&mut self, is_passed: impl Fn(&Version) -> bool) -> Result<(), E> {
-        while let Some(live) = self.versions.next_if(|live| live.as_ref().ok().is_none_or(&is_passed)) {
-            let (live, copy) = (live?, self.copy);
-            let is_shared = (copy.compacted + 1..=copy.exact_through).contains(&live.id.main.0);
-            self.foreign += u64::from(copy.has_all_versions && is_shared);
+    /// Skips live versions while `should_pass` holds, and counts those at revisions that the copy lists completely.
+    fn pass_while(&mut self, should_pass: impl Fn(&Version) -> bool) -> Result<(), E> {
+        // An error is taken too, so that it is returned.
+        while let Some(live) = self.versions.next_if(|live| live.as_ref().ok().is_none_or(&should_pass)) {
+            let live = live?;
+            let copy_revisions = self.copy.compacted + 1..=self.copy.exact_through;
+            if self.copy.has_all_versions && copy_revisions.contains(&live.id.main.0) {
+                self.foreign += 1;
+            }
             self.passed = Some(live);
         }
         Ok(())
     }
 }
 
+/// Returns true if `live` is listed before the place where `wanted`, a version of the copy, would be. The copy's
+/// revisions are exact up to `exact_through`.
+fn comes_before(live: &Version, wanted: &Version, exact_through: i64) -> bool {
+    if live.key != wanted.key {
+        return live.key < wanted.key;
+    }
+    if wanted.id.main.0 <= exact_through {
+        return live.id > wanted.id;
+    }
+
+    // Without an exact revision, each later live version with other content is assumed to be newer.
+    live.id.main.0 > exact_through && live.content != wanted.content && wanted.content != Content::Lost
+}
+
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
-
-    use kuorum_store::mvcc::revision::Revision;
 
     use super::*;
 

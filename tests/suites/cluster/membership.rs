@@ -226,7 +226,7 @@ async fn a_member_that_was_not_added_can_not_join() {
     cluster.members[unlisted].start();
     cluster.members[unlisted].exited_within(DONE_WITHIN).expect("it is refused");
     let log = cluster.members[unlisted].log();
-    assert!(log.contains("no member of --initial-cluster says who the members are"), "{log}");
+    assert!(log.contains("no member of --initial-cluster returned the member list"), "{log}");
 }
 
 #[tokio::test]

@@ -17,7 +17,8 @@ use kuorum_member::flags::identity_from_flags;
 use crate::dir::{Marker, MemberDir, has_wal};
 use crate::peers::http::new_runtime;
 
-/// Completes the configuration with the discovered members.
+/// Returns the configuration with the discovered members as its initial cluster. Without a discovery flag, returns it
+/// unchanged.
 ///
 /// # Errors
 /// A sentence that says which service was queried, and what is missing there.
@@ -25,7 +26,11 @@ pub(crate) fn with_members(config: &Config) -> Result<Config> {
     let mut config = config.clone();
     let Some(discovery) = &config.cluster.discovery else { return Ok(config) };
     let dir = MemberDir::of(&config);
-    let wal_dir = config.predecessor.as_ref().map_or(dir.wal_dir(), |etcd| &etcd.wal_dir);
+    let wal_dir = match &config.predecessor {
+        Some(etcd) => &etcd.wal_dir,
+        None => dir.wal_dir(),
+    };
+
     let members = match dir.read(Marker::Discovered)? {
         Some(members) => members,
         None => {
@@ -33,29 +38,34 @@ pub(crate) fn with_members(config: &Config) -> Result<Config> {
                 warn!("discovery is ignored since the member has a WAL", "wal-dir" = wal_dir.display().to_string());
                 return Ok(config);
             }
-            let members = find(&config, discovery)?;
+            let members = discover(&config, discovery)?;
             dir.write(Marker::Discovered, &members)?;
             members
         }
     };
+
     match config::discovered_cluster(&config, &members) {
         Ok(initial) => config.cluster.initial = initial,
-        // The member may have been renamed since.
-        Err(unfit) if has_wal(wal_dir)? => config.cluster.unfit = Some(unfit.to_string()),
-        Err(unfit) => return Err(unfit),
+        // A member with data can start all the same. It may have been renamed since the discovery.
+        Err(error) if has_wal(wal_dir)? => config.cluster.unfit = Some(error.to_string()),
+        Err(error) => return Err(error),
     }
     Ok(config)
 }
 
-fn find(config: &Config, discovery: &Discovery) -> Result<String> {
-    let own = &config.cluster.advertise_peer_urls;
+/// Queries DNS or the discovery service, and returns the members in the format of `--initial-cluster`.
+fn discover(config: &Config, discovery: &Discovery) -> Result<String> {
+    let name = &config.member.name;
+    let own_urls = &config.cluster.advertise_peer_urls;
     let members = match discovery {
-        Discovery::Dns(dns) => dns::members(dns, &config.member.name, own)?,
+        Discovery::Dns(dns) => dns::members(dns, name, own_urls)?,
         Discovery::Registry(registry) => {
-            let own: Vec<String> = own.iter().map(|url| format!("{}={url}", config.member.name)).collect();
-            new_runtime()?.block_on(registry::join(registry, identity_from_flags(config).member_id, &own.join(",")))?
+            let own_entries: Vec<String> = own_urls.iter().map(|url| format!("{name}={url}")).collect();
+            let member_id = identity_from_flags(config).member_id;
+            new_runtime()?.block_on(registry::join(registry, member_id, &own_entries.join(",")))?
         }
     };
+
     info!("discovery found the members of the cluster", "initial-cluster" = members);
     Ok(members)
 }

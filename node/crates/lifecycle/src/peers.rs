@@ -21,7 +21,8 @@ pub const HASH_KV: &str = "/members/hashkv";
 pub const REPLACE: &str = "/members/replace";
 /// Returns two lists of ids: the removed members, and those of them that --force-new-cluster has dropped on this one.
 pub const REMOVED: &str = "/members/removed";
-/// A standby calls this on its absent voters, also after a failover, so that they found no cluster without their data.
+/// A standby calls this on its absent voters, also after a failover, so that they do not bootstrap a new
+/// cluster if they have lost their data.
 pub const STANDBY_CALL: &str = "/kuorum/standby-call";
 /// After a failover, the new cluster posts a [`ForcedNotice`] here. The former voters may be unable to dial it.
 pub const FORCED: &str = "/kuorum/forced";

@@ -11,42 +11,51 @@ use kuorum_net::dns;
 /// The SRV service names, each with the URL scheme that it implies.
 const SERVICES: [(&str, &str); 2] = [("etcd-server-ssl", "https"), ("etcd-server", "http")];
 
+/// The target of an SRV record, with the addresses that its host resolves to.
 struct SrvMember {
     scheme: &'static str,
     host_port: String,
     addresses: Vec<SocketAddr>,
 }
 
-/// Looks up the members. Returns them in the format of `--initial-cluster`.
+/// Looks up the members, and returns them in the format of `--initial-cluster`. `name` and `own_urls` are this
+/// member's.
 ///
 /// # Errors
 /// If there is no SRV record, or none resolves to this member.
-pub(super) fn members(dns: &DnsConfig, name: &str, own: &[Url]) -> Result<String> {
-    let mut found = Vec::new();
-    let mut last = None;
+pub(super) fn members(dns: &DnsConfig, name: &str, own_urls: &[Url]) -> Result<String> {
+    let suffix = if dns.service.is_empty() { String::new() } else { format!("-{}", dns.service) };
+    let mut records = Vec::new();
+    let mut last_error = None;
     for (service, scheme) in SERVICES {
-        let suffix = if dns.service.is_empty() { String::new() } else { format!("-{}", dns.service) };
         let query = format!("_{service}{suffix}._tcp.{}", dns.domain);
         match dns::lookup_srv(&query) {
-            Ok(targets) => found.extend(targets.iter().filter_map(|(host, port)| SrvMember::new(scheme, host, *port))),
-            Err(error) => last = Some(anyhow::Error::from(error).context(query)),
+            Ok(targets) => {
+                records.extend(targets.iter().filter_map(|(host, port)| SrvMember::new(scheme, host, *port)));
+            }
+            Err(error) => last_error = Some(anyhow::Error::from(error).context(query)),
         }
     }
-    if found.is_empty() {
-        let reason = last.unwrap_or_else(|| anyhow!("no SRV record resolves to an address"));
-        return Err(reason.context(format!("--discovery-srv: no member is found below {}", dns.domain)));
+    if records.is_empty() {
+        let cause = last_error.unwrap_or_else(|| anyhow!("no SRV record resolves to an address"));
+        return Err(cause.context(format!("--discovery-srv: no member was found in the domain {}", dns.domain)));
     }
+
     let mut own_addresses = Vec::new();
-    for url in own.iter().filter(|url| url.port() != 0) {
-        own_addresses.extend(lookup(url.host(), url.port()).into_iter().map(|address| (address, url.scheme())));
+    // The URL of a Unix socket has port 0.
+    for url in own_urls.iter().filter(|url| url.port() != 0) {
+        for address in resolve(url.host(), url.port()) {
+            own_addresses.push((address, url.scheme()));
+        }
     }
-    listed(&found, name, &own_addresses)
+    initial_cluster(&records, name, &own_addresses)
 }
 
 impl SrvMember {
-    /// `None` for a host without an address, as in etcd.
+    /// Resolves the target of an SRV record. Returns `None` for a host without an address, which etcd skips too.
     fn new(scheme: &'static str, host: &str, port: u16) -> Option<Self> {
-        let (host_port, addresses) = (format!("{host}:{port}"), lookup(host, port));
+        let host_port = format!("{host}:{port}");
+        let addresses = resolve(host, port);
         if addresses.is_empty() {
             warn!("an SRV record names a host without an address", record = host_port);
             return None;
@@ -55,37 +64,52 @@ impl SrvMember {
     }
 }
 
-fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
-    (host, port).to_socket_addrs().map_or_else(|_| Vec::new(), Iterator::collect)
+/// Returns the addresses of a host, or none if the lookup fails.
+fn resolve(host: &str, port: u16) -> Vec<SocketAddr> {
+    match (host, port).to_socket_addrs() {
+        Ok(addresses) => addresses.collect(),
+        Err(_) => Vec::new(),
+    }
 }
 
-/// Names the members, since SRV records carry no names. This member is identified by its address.
-fn listed(found: &[SrvMember], name: &str, own: &[(SocketAddr, Scheme)]) -> Result<String> {
-    let mut listed = BTreeSet::new();
-    let mut has_own = false;
-    for (number, SrvMember { scheme, host_port, addresses }) in found.iter().enumerate() {
-        let own = own.iter().find(|(address, _)| addresses.contains(address));
-        let is_secure = *scheme == "https";
-        match own {
-            None => drop(listed.insert(format!("{number}={scheme}://{host_port}"))),
-            Some((_, own)) if (*own == Scheme::Https) == is_secure => {
-                has_own = true;
-                listed.insert(format!("{name}={scheme}://{host_port}"));
-            }
+/// Formats SRV records as a value of `--initial-cluster`. Records carry no names, so the one with this member's
+/// address and scheme gets `name`, and the others get numbers.
+///
+/// # Errors
+/// If no record has this member's address and scheme.
+fn initial_cluster(records: &[SrvMember], name: &str, own_addresses: &[(SocketAddr, Scheme)]) -> Result<String> {
+    let mut entries = BTreeSet::new();
+    let mut has_own_record = false;
+    for (number, SrvMember { scheme, host_port, addresses }) in records.iter().enumerate() {
+        let Some((_, own_scheme)) = own_addresses.iter().find(|(address, _)| addresses.contains(address)) else {
+            entries.insert(format!("{number}={scheme}://{host_port}"));
+            continue;
+        };
+
+        let uses_tls = *own_scheme == Scheme::Https;
+        let record_uses_tls = *scheme == "https";
+        if uses_tls == record_uses_tls {
+            has_own_record = true;
+            entries.insert(format!("{name}={scheme}://{host_port}"));
+        } else {
             // The other service may have a record with the right scheme.
-            Some(_) => {
-                warn!("an SRV record has another scheme than --initial-advertise-peer-urls", record = host_port)
-            }
+            warn!(
+                "an SRV record of this member is ignored: its scheme (http or https) differs from that of \
+                 --initial-advertise-peer-urls",
+                record = host_port
+            );
         }
     }
-    if !has_own {
+
+    if !has_own_record {
+        let urls: Vec<_> = records.iter().map(|record| format!("{}://{}", record.scheme, record.host_port)).collect();
         bail!(
-            "cannot find local etcd member {name:?} in SRV records: they name {}; --initial-advertise-peer-urls has to \
-             lead to one of these addresses, with its scheme",
-            found.iter().map(|found| format!("{}://{}", found.scheme, found.host_port)).collect::<Vec<_>>().join(", ")
+            "cannot find local etcd member {name:?} in SRV records: they name {}. Set --initial-advertise-peer-urls to \
+             one of these URLs",
+            urls.join(", ")
         );
     }
-    Ok(listed.into_iter().collect::<Vec<_>>().join(","))
+    Ok(Vec::from_iter(entries).join(","))
 }
 
 #[cfg(test)]
@@ -103,7 +127,7 @@ mod tests {
             found("https", "b.example", "10.0.0.2:2380"),
             found("http", "b.example", "10.0.0.2:2380"),
         ];
-        let listed = |address: &str, scheme| listed(&records[..], "me", &[(address.parse().unwrap(), scheme)]);
+        let listed = |address: &str, scheme| initial_cluster(&records[..], "me", &[(address.parse().unwrap(), scheme)]);
         let at_b = listed("10.0.0.2:2380", Scheme::Https).unwrap();
         assert_eq!(at_b, "0=https://a.example:2380,me=https://b.example:2380");
         for (address, scheme) in [("10.0.0.1:2380", Scheme::Http), ("10.0.0.2:2381", Scheme::Https)] {

@@ -14,7 +14,7 @@ use kuorum_config::RegistryConfig;
 use kuorum_net::channel::{self, Endpoint, TokenInterceptor};
 use kuorum_proto::etcdserverpb::kv_client::KvClient;
 use kuorum_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use kuorum_proto::etcdserverpb::{PutRequest, RangeRequest};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_state::cluster::MemberId;
 use tokio::time::{sleep, timeout};
@@ -28,6 +28,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 enum RegistryError {
     /// Trying again will not help.
     Refused(String),
+    /// The registry is unreachable or failed, and is tried again.
     Transient(anyhow::Error),
 }
 
@@ -45,20 +46,23 @@ impl From<anyhow::Error> for RegistryError {
 pub(super) async fn join(registry: &RegistryConfig, member: MemberId, own_entry: &str) -> Result<String> {
     let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
-        let mut last = anyhow!("no endpoint is named");
+        let mut last_error = anyhow!("--discovery-endpoints is empty");
         for endpoint in &registry.endpoints {
             match join_at(registry, endpoint, member, own_entry).await {
                 Ok(members) => return Ok(members),
                 Err(RegistryError::Refused(reason)) => return Err(anyhow!("discovery at {endpoint}: {reason}")),
-                Err(RegistryError::Transient(error)) => last = error.context(endpoint.clone()),
+                Err(RegistryError::Transient(error)) => last_error = error.context(endpoint.clone()),
             }
         }
+
         let delay = backoff.advance();
-        warn!("retry connecting to discovery service", error = format!("{last:#}"), backoff = delay);
+        warn!("retry connecting to discovery service", error = format!("{last_error:#}"), backoff = delay);
         sleep(delay).await;
     }
 }
 
+/// Registers this member at one endpoint of the registry, and polls there until the cluster is complete. Returns the
+/// members in the format of `--initial-cluster`.
 async fn join_at(
     registry: &RegistryConfig,
     endpoint: &str,
@@ -66,47 +70,61 @@ async fn join_at(
     own_entry: &str,
 ) -> Result<String, RegistryError> {
     let prefix = format!("/_etcd/registry/{}", registry.token);
-    let mut client = RegistryClient::connect(registry, endpoint).await?;
     let size_key = format!("{prefix}/_config/size");
-    let size = size(client.get(&size_key, false).await?.kvs.first(), &size_key)?;
-    let own_key = format!("{prefix}/members/{member}");
-    let members_key = format!("{prefix}/members/");
-    let is_in = |members: &[KeyValue]| members.len() < size || members.iter().take(size).any(|kv| kv.key == own_key);
-    let full = || {
-        RegistryError::Refused(format!(
-            "cluster is full: {size} members have come before this one with the token {}; make a new token for each \
-             cluster",
-            registry.token
-        ))
-    };
-    if !is_in(&client.get(&members_key, true).await?.kvs) {
-        return Err(full());
-    }
+    let members_prefix = format!("{prefix}/members/");
+    let own_key = format!("{members_prefix}{member}");
+
+    let mut client = RegistryClient::connect(registry, endpoint).await?;
+    let size = parse_size(client.get(&size_key).await?.first(), &size_key)?;
+
+    let registered = client.get_prefix(&members_prefix).await?;
+    check_has_place(&registered, size, &own_key, registry)?;
     client.put(&own_key, own_entry).await?;
     info!("register member itself successfully", "member-key" = own_key, "member-info" = own_entry);
-    let mut known = 0;
+
+    let mut logged_count = 0;
     loop {
-        let members = client.get(&members_key, true).await?.kvs;
-        if !is_in(&members) {
-            return Err(full());
+        let registered = client.get_prefix(&members_prefix).await?;
+        // Others may have registered between the first check and the put.
+        check_has_place(&registered, size, &own_key, registry)?;
+        if registered.len() >= size {
+            return initial_cluster(&registered[..size]);
         }
-        if members.len() >= size {
-            let members = members.iter().take(size).map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
-            let members: Vec<String> = members.collect();
-            return match duplicate_name(&members) {
-                // Each would mistake the other for itself, and bootstrap a cluster alone.
-                Some(name) => Err(RegistryError::Refused(format!(
-                    "two members call themselves {name}: give each its own --name, and use a new token"
-                ))),
-                None => Ok(members.join(",")),
-            };
-        }
-        if known != members.len() {
-            known = members.len();
-            info!("waiting for peers from discovery service", "cluster-size" = size, "found-peers" = known);
+
+        if logged_count != registered.len() {
+            logged_count = registered.len();
+            info!("waiting for peers from discovery service", "cluster-size" = size, "found-peers" = logged_count);
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Refuses if `size` other members have registered before the one with `own_key`. `registered` is sorted oldest first.
+fn check_has_place(
+    registered: &[KeyValue],
+    size: usize,
+    own_key: &str,
+    registry: &RegistryConfig,
+) -> Result<(), RegistryError> {
+    if registered.len() < size || registered[..size].iter().any(|kv| kv.key == own_key) {
+        return Ok(());
+    }
+    Err(RegistryError::Refused(format!(
+        "cluster is full: {size} other members are already registered with the token {}. Use a new token for each \
+         cluster",
+        registry.token
+    )))
+}
+
+/// Joins the entries of the registered members into a value of `--initial-cluster`. Refuses two members of one name.
+fn initial_cluster(registered: &[KeyValue]) -> Result<String, RegistryError> {
+    let entries: Vec<String> = registered.iter().map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).collect();
+    if let Some(name) = duplicate_name(&entries) {
+        // Each would mistake the other for itself, and bootstrap a cluster alone.
+        let reason = format!("two members have the name {name}: give each its own --name, and use a new token");
+        return Err(RegistryError::Refused(reason));
+    }
+    Ok(entries.join(","))
 }
 
 /// Finds a name that two members share. Each member is a list of `NAME=URL`, one for each URL.
@@ -116,13 +134,20 @@ fn duplicate_name(members: &[String]) -> Option<&str> {
     names.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0])
 }
 
-fn size(kv: Option<&KeyValue>, key: &str) -> Result<usize, RegistryError> {
-    let missing = || format!("size key not found: put the number of members at {key} before the first starts");
-    let kv = kv.ok_or_else(|| RegistryError::Refused(missing()))?;
+/// Parses the cluster size that the operator has put at `key`. Refuses a missing key, and all but a positive number.
+fn parse_size(kv: Option<&KeyValue>, key: &str) -> Result<usize, RegistryError> {
+    let Some(kv) = kv else {
+        let reason = format!("size key not found: put the number of members at {key} before you start the members");
+        return Err(RegistryError::Refused(reason));
+    };
+
     let text = String::from_utf8_lossy(&kv.value);
-    text.parse().ok().filter(|size| *size > 0).ok_or_else(|| {
-        RegistryError::Refused(format!("size key is bad: {key} is {text:?}, and has to be the number of members"))
-    })
+    match text.parse() {
+        Ok(size) if size > 0 => Ok(size),
+        _ => {
+            Err(RegistryError::Refused(format!("size key is bad: {key} is {text:?}. Set it to the number of members")))
+        }
+    }
 }
 
 /// An authenticated client of the registry.
@@ -132,27 +157,40 @@ struct RegistryClient {
 }
 
 impl RegistryClient {
+    /// Connects to one endpoint of the registry, and logs in if the flags name a user.
     async fn connect(registry: &RegistryConfig, endpoint: &str) -> Result<Self> {
-        let settings = |server: Endpoint| {
-            let server = server.connect_timeout(registry.dial_timeout);
-            server.http2_keep_alive_interval(registry.keepalive_interval).keep_alive_timeout(registry.keepalive_timeout)
-        };
-        let connected = timeout(registry.dial_timeout, channel::connect(endpoint, &registry.security, settings));
-        let channel = connected.await.context("no connection in time")??;
-        let login = match &registry.user {
+        let connecting = channel::connect(endpoint, &registry.security, |server: Endpoint| {
+            server
+                .connect_timeout(registry.dial_timeout)
+                .http2_keep_alive_interval(registry.keepalive_interval)
+                .keep_alive_timeout(registry.keepalive_timeout)
+        });
+        let channel = timeout(registry.dial_timeout, connecting).await.context("the connection timed out")??;
+
+        let token = match &registry.user {
             None => TokenInterceptor::default(),
             Some((name, password)) => {
-                let login = timeout(registry.request_timeout, TokenInterceptor::authenticate(&channel, name, password));
-                login.await.context("no login in time")??
+                let login = TokenInterceptor::authenticate(&channel, name, password);
+                timeout(registry.request_timeout, login).await.context("the login timed out")??
             }
         };
-        Ok(Self { kv: KvClient::with_interceptor(channel, login), timeout: registry.request_timeout })
+        Ok(Self { kv: KvClient::with_interceptor(channel, token), timeout: registry.request_timeout })
     }
 
-    /// Reads a key or a prefix, sorted by create revision.
-    async fn get(&mut self, key: &str, is_prefix: bool) -> Result<RangeResponse> {
-        // All prefixes end with a slash, and `0` is the next byte.
-        let range_end = if is_prefix { [key.trim_end_matches('/').as_bytes(), b"0"].concat() } else { Vec::new() };
+    /// Reads one key. The result is empty if the key does not exist.
+    async fn get(&mut self, key: &str) -> Result<Vec<KeyValue>> {
+        self.range(key, Vec::new()).await
+    }
+
+    /// Reads all keys under a prefix that ends with a slash, oldest first.
+    async fn get_prefix(&mut self, prefix: &str) -> Result<Vec<KeyValue>> {
+        // `0` is the byte after the slash.
+        let range_end = [prefix.trim_end_matches('/').as_bytes(), b"0"].concat();
+        self.range(prefix, range_end).await
+    }
+
+    /// Reads a range of keys, sorted by create revision.
+    async fn range(&mut self, key: &str, range_end: Vec<u8>) -> Result<Vec<KeyValue>> {
         let request = RangeRequest {
             key: key.to_owned().into(),
             range_end: range_end.into(),
@@ -160,14 +198,15 @@ impl RegistryClient {
             sort_target: SortTarget::Create.into(),
             ..RangeRequest::default()
         };
-        let response = timeout(self.timeout, self.kv.range(request)).await.context("no answer in time")?;
-        response.map(|response| response.into_inner()).map_err(|status| anyhow!("{}", status.message()))
+        let response = timeout(self.timeout, self.kv.range(request)).await.context("the request timed out")?;
+        let response = response.map_err(|status| anyhow!("{}", status.message()))?;
+        Ok(response.into_inner().kvs)
     }
 
     async fn put(&mut self, key: &str, value: &str) -> Result<()> {
         let request =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() };
-        let response = timeout(self.timeout, self.kv.put(request)).await.context("no answer in time")?;
+        let response = timeout(self.timeout, self.kv.put(request)).await.context("the request timed out")?;
         response.map(drop).map_err(|status| anyhow!("{}", status.message()))
     }
 }

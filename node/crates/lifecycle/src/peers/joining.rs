@@ -28,74 +28,82 @@ pub(crate) const REPLACE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// # Errors
 /// If no member answers, or the members differ from --initial-cluster.
 pub(crate) fn fetch_identity(config: &Config) -> Result<MemberIdentity> {
-    // A lagging member may answer first, and not know this member yet.
-    let mismatch = RefCell::new(None);
-    let response = query_any(config, JOIN_TIMEOUT, &|others| {
-        identity_among(config, &others).inspect_err(|error| *mismatch.borrow_mut() = Some(error.to_string()))
+    // A lagging member may answer first, and not know this member yet. So a mismatch counts only if no answer fits.
+    let last_mismatch = RefCell::new(None);
+    let identity = query_any(config, JOIN_TIMEOUT, &|cluster| {
+        let identity = identity_among(config, &cluster);
+        if let Err(mismatch) = &identity {
+            *last_mismatch.borrow_mut() = Some(mismatch.to_string());
+        }
+        identity
     });
-    if let (Err(_), Some(mismatch)) = (&response, mismatch.take()) {
+
+    // A mismatch explains more than the error of a member that did not answer.
+    if identity.is_err()
+        && let Some(mismatch) = last_mismatch.take()
+    {
         bail!("{mismatch}");
     }
-    response.context(
-        "--initial-cluster-state is \"existing\", but no member of --initial-cluster says who the members are: correct \
-         the peer URLs, or start the others first",
+    identity.context(
+        "--initial-cluster-state is \"existing\", but no member of --initial-cluster returned the member list. Correct \
+         the peer URLs, or start the other members first",
     )
 }
 
-/// Finds this member's ids in a member list. Refuses a list that differs from --initial-cluster.
-fn identity_among(config: &Config, others: &RemoteCluster) -> Result<MemberIdentity> {
-    let named = &config.cluster.initial;
-    if others.members.len() != named.len() {
+/// Finds this member's ids in the member list of the running cluster.
+///
+/// # Errors
+/// If the list differs from --initial-cluster, or shows that this member has served before.
+fn identity_among(config: &Config, cluster: &RemoteCluster) -> Result<MemberIdentity> {
+    let initial = &config.cluster.initial;
+    if cluster.members.len() != initial.len() {
         bail!(
             "error validating peerURLs: member count is unequal: the running cluster {} has {} members, \
-             --initial-cluster names {}; add this member first (member add) and use the --initial-cluster that the \
-             answer prints",
-            others.cluster_id,
-            others.members.len(),
-            named.len()
+             --initial-cluster names {}. Run `etcdctl member add` for this member first, and use the --initial-cluster \
+             that it prints",
+            cluster.cluster_id,
+            cluster.members.len(),
+            initial.len()
         );
     }
+
     let mut local = None;
-    for (name, urls) in named {
-        let Some(found) = find(others, urls) else {
+    for (name, urls) in initial {
+        let Some(member) = find(cluster, urls) else {
             bail!(
-                "error validating peerURLs: no member of the running cluster {} is at {}, as --initial-cluster says of \
-                 {name}; add this member first (member add) and use the --initial-cluster that the answer prints",
-                others.cluster_id,
+                "error validating peerURLs: no member of the running cluster {} is at {}, which --initial-cluster \
+                 gives for {name}. Run `etcdctl member add` for this member first, and use the --initial-cluster that \
+                 it prints",
+                cluster.cluster_id,
                 url_texts(urls).join(",")
             );
         };
         if *name == config.member.name {
-            local = Some(found);
+            local = Some(member);
         }
     }
+
     let local = local.expect("--initial-cluster names this member");
+    let member_id = MemberId(local.id);
+    // A member publishes its client URLs at its first start.
     if !local.client_urls.is_empty() {
-        bail!(WaitReason::AlreadyBootstrapped(MemberId(local.id)).text(&MemberDir::of(config).names()));
+        bail!(WaitReason::AlreadyBootstrapped(member_id).text(&MemberDir::of(config).names()));
     }
-    Ok(MemberIdentity { cluster_id: others.cluster_id, member_id: MemberId(local.id) })
+    Ok(MemberIdentity { cluster_id: cluster.cluster_id, member_id })
 }
 
-/// Asks the member at `url` to add this one as a learner, in the place of its former self. Only a leader agrees.
+/// Asks the member at `url` to add this one as a learner, in the place of its former id. Only a leader agrees. Returns
+/// the new identity.
 pub(crate) fn request_as_learner(
     config: &Config,
     options: &Options,
     url: &Url,
     cluster_id: ClusterId,
 ) -> Result<MemberIdentity> {
-    let member_id: MemberId = http::run(config, async |credentials| {
-        let request = async {
-            let cluster = fetch_members(url, credentials).await?;
-            // An older build adds a member that it does not list only on a retry.
-            let is_again = !config.cluster.initial[&config.member.name].iter().any(|own| cluster.has_url(own));
-            let request =
-                ReplaceRequest { is_again, as_learner: true, is_standby: options.is_standby, ..own_request(config) };
-            let response = post(url, credentials, cluster_id, &request).await?;
-            ensure!(response.status() == StatusCode::OK, refusal(&response));
-            Ok(serde_json::from_slice(response.body())?)
-        };
-        within(JOIN_TIMEOUT, request).await
+    let member_id = http::run(config, async |credentials| {
+        within(JOIN_TIMEOUT, add_as_learner(config, options, url, credentials, cluster_id)).await
     })??;
+
     info!(
         "auto-join: joined under a new id",
         "local-member-id" = member_id.to_string(),
@@ -105,38 +113,67 @@ pub(crate) fn request_as_learner(
     Ok(MemberIdentity { cluster_id, member_id })
 }
 
-/// Asks the other members to remove this one, and to add it again in the same role. `dir` records that it has asked.
+/// Sends the request that adds this member as a learner, and returns its new id.
+async fn add_as_learner(
+    config: &Config,
+    options: &Options,
+    url: &Url,
+    credentials: &TlsCredentials,
+    cluster_id: ClusterId,
+) -> Result<MemberId> {
+    let cluster = fetch_members(url, credentials).await?;
+    let own_urls = &config.cluster.initial[&config.member.name];
+    let is_listed = own_urls.iter().any(|own| cluster.has_url(own));
+
+    // An older build adds a member that it does not list only on a retry.
+    let request = ReplaceRequest {
+        is_again: !is_listed,
+        as_learner: true,
+        is_standby: options.is_standby,
+        ..own_request(config)
+    };
+    let response = post(url, credentials, cluster_id, &request).await?;
+    ensure!(response.status() == StatusCode::OK, refusal(&response));
+    Ok(serde_json::from_slice(response.body())?)
+}
+
+/// Asks the other members to remove this one, and to add it again in the same role. Returns the new identity. A marker
+/// in `dir` records the request.
 ///
 /// # Errors
-/// If no member agrees, or they know none at its peer URLs.
+/// If no member agrees, or the cluster has no member at this one's peer URLs.
 pub(crate) fn request_in_place(config: &Config, dir: &MemberDir) -> Result<MemberIdentity> {
     let urls = known_peers::urls(config);
-    let mut last = anyhow!("--initial-cluster names no other member");
+    let mut last_error = anyhow!("--initial-cluster names no other member");
     for attempt in 0..REPLACE_ATTEMPTS_MAX {
         if attempt > 0 {
             std::thread::sleep(REPLACE_RETRY_DELAY);
         }
+
         for url in &urls {
-            let request =
-                async |credentials: &TlsCredentials| within(JOIN_TIMEOUT, replace(config, dir, url, credentials)).await;
-            match http::run(config, request)? {
+            let outcome = http::run(config, async |credentials| {
+                within(JOIN_TIMEOUT, replace(config, dir, url, credentials)).await
+            })?;
+            match outcome {
                 Ok(Some(identity)) => return Ok(identity),
                 Ok(None) => {
                     dir.remove(Marker::Rebuilding)?;
                     bail!(
-                        "the cluster has no member at the peer URLs that --initial-cluster gives this one; `etcdctl \
-                         member list` shows where its members are. If this one was removed, add it again first (member \
-                         add)"
+                        "the cluster has no member at {}, which --initial-cluster gives for this member. Compare that \
+                         with `etcdctl member list`. If this member was removed, add it again with \
+                         `etcdctl member add`",
+                        own_request(config).peer_urls.join(",")
                     );
                 }
-                Err(error) => last = error.context(url.text().to_owned()),
+                Err(error) => last_error = error.context(url.text().to_owned()),
             }
         }
     }
-    Err(last.context("no other member agrees to re-add this one"))
+    Err(last_error.context("no other member agrees to re-add this member under a new ID"))
 }
 
-/// `None` if the cluster has no member at this one's peer URLs.
+/// Asks the member at `url` to replace this one. Returns the new identity, or `None` if the cluster has no member at
+/// this one's peer URLs.
 async fn replace(
     config: &Config,
     dir: &MemberDir,
@@ -144,26 +181,32 @@ async fn replace(
     credentials: &TlsCredentials,
 ) -> Result<Option<MemberIdentity>> {
     let cluster_id = fetch_members(url, credentials).await?.cluster_id;
-    // A member that was removed for another reason must not add itself again. So an attempt is recorded, and before it
-    // is sent, since it may succeed although its response is lost.
+
+    // Only a member that has asked for its own removal may add itself again. So the request is recorded. That comes
+    // before it is sent, since it may succeed although its response is lost.
     let is_again = dir.has(Marker::Rebuilding);
     if !is_again {
         dir.record_rebuild(RebuildProgress::Requested)?;
     }
-    let response = post(url, credentials, cluster_id, &ReplaceRequest { is_again, ..own_request(config) }).await?;
+
+    let request = ReplaceRequest { is_again, ..own_request(config) };
+    let response = post(url, credentials, cluster_id, &request).await?;
     match response.status() {
         StatusCode::OK => {}
         StatusCode::NOT_FOUND => return Ok(None),
         StatusCode::CONFLICT if !is_again => {
+            // The first request was refused, so no removal is pending.
             dir.remove(Marker::Rebuilding)?;
             return Err(refusal(&response));
         }
         _ => return Err(refusal(&response)),
     }
-    let member_id = serde_json::from_slice(response.body()).context("the answer names no member")?;
+
+    let member_id = serde_json::from_slice(response.body()).context("the response is not a valid member ID")?;
     Ok(Some(MemberIdentity { cluster_id, member_id }))
 }
 
+/// Returns a first request to replace this member in its present role.
 fn own_request(config: &Config) -> ReplaceRequest {
     let name = config.member.name.clone();
     ReplaceRequest {
@@ -175,6 +218,7 @@ fn own_request(config: &Config) -> ReplaceRequest {
     }
 }
 
+/// Posts a replace request to the member at `url`.
 async fn post(
     url: &Url,
     credentials: &TlsCredentials,
@@ -182,5 +226,6 @@ async fn post(
     request: &ReplaceRequest,
 ) -> Result<Response<Bytes>> {
     let body = Bytes::from(serde_json::to_vec(request)?);
-    send_request(url, credentials, Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(body)?).await
+    let request = Request::post(REPLACE).header(CLUSTER_ID, cluster_id.to_string()).body(body)?;
+    send_request(url, credentials, request).await
 }

@@ -38,85 +38,102 @@ pub(crate) struct RemoteMember {
 }
 
 impl RemoteCluster {
+    /// Parses the response to `GET /members`. Fails if the peer does not serve, or lists no member.
     pub(crate) fn parse(response: &Response<Bytes>) -> Result<Self> {
         ensure!(
             response.status() != StatusCode::SERVICE_UNAVAILABLE,
-            "it waits itself, and `kuorum status` with all endpoints says why"
+            "that member is waiting too: run `kuorum status` with all endpoints to see why"
         );
-        let cluster = response.headers().get(CLUSTER_ID).context("the answer names no cluster")?;
-        let cluster_id = u64::from_str_radix(cluster.to_str()?, 16).context("the cluster's id can't be read")?;
+
+        let header =
+            response.headers().get(CLUSTER_ID).context("the response has no cluster ID: is this a peer URL?")?;
+        let cluster_id = u64::from_str_radix(header.to_str()?, 16).context("the response has an invalid cluster ID")?;
+
         let members: Vec<RemoteMember> =
-            serde_json::from_slice(response.body()).context("the list of members can't be read")?;
-        if members.is_empty() {
-            bail!("the list of members is empty");
-        }
+            serde_json::from_slice(response.body()).context("the response is not a valid member list")?;
+        ensure!(!members.is_empty(), "the response has an empty member list");
         Ok(Self { cluster_id: ClusterId(cluster_id), members })
     }
 
-    /// Whether a member has this peer URL, as it is written.
+    /// Returns true if a listed member has this peer URL. Host names are compared as written, and are not resolved.
     pub(crate) fn has_url(&self, url: &Url) -> bool {
         let listed = self.members.iter().flat_map(|member| &member.peer_urls);
         listed.filter_map(|text| Url::parse(text).ok()).any(|listed| listed.is_same_endpoint(url))
     }
 }
 
-/// Whether any other member lists this id under this process's peer URLs.
+/// Returns true if any other member lists this id under this process's peer URLs. No answer counts as false.
 pub(crate) fn is_known_here(config: &Config, member_id: MemberId) -> bool {
-    let is_known = |others| match find(&others, &config.cluster.advertise_peer_urls) {
-        Some(found) if found.id == member_id.0 => Ok(()),
-        _ => bail!("another member is there"),
-    };
-    query_any(config, QUICK_TIMEOUT, &is_known).is_ok()
+    let confirmation = query_any(config, QUICK_TIMEOUT, &|cluster| {
+        let at_own_urls = find(&cluster, &config.cluster.advertise_peer_urls);
+        ensure!(at_own_urls.is_some_and(|member| member.id == member_id.0), "the peer URLs belong to another member");
+        Ok(())
+    });
+    confirmation.is_ok()
 }
 
-/// The members that some peer at these URLs lists, if it lists this member too.
+/// Returns the member list of the first peer at `urls` that is in the same cluster and lists `local`. Fails if there is
+/// no such peer.
 pub(crate) fn listed_with(config: &Config, local: MemberIdentity, urls: &[Url]) -> Result<Vec<RemoteMember>> {
-    query(config, &Vec::from_iter(urls), QUICK_TIMEOUT, &|others| {
-        let is_listed = others.members.iter().any(|member| member.id == local.member_id.0);
-        ensure!(is_listed && others.cluster_id == local.cluster_id, "it does not list this member");
-        Ok(others.members)
+    query(config, &Vec::from_iter(urls), QUICK_TIMEOUT, &|cluster| {
+        let is_listed = cluster.members.iter().any(|member| member.id == local.member_id.0);
+        ensure!(is_listed && cluster.cluster_id == local.cluster_id, "the peer does not list this member");
+        Ok(cluster.members)
     })
 }
 
-/// Asks a caller for its members. If they show that this member has founded a second cluster, returns the peer URLs of
-/// all but this one.
+/// Asks a peer that has dialled this member for its member list. If the list shows that this member has bootstrapped a
+/// second cluster, returns the peer URLs of all other members in it.
 ///
 /// # Errors
-/// If it does not answer, or its cluster does not have this member.
+/// If the caller does not answer, or its cluster does not have this member.
 pub(crate) fn other_members_of_caller(config: &Config, local: MemberIdentity, call: &Handshake) -> Result<Vec<String>> {
-    let urls = call.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
-    let urls: Vec<Url> = urls.take(CALLER_URLS_MAX).collect();
-    query(config, &urls.iter().collect::<Vec<_>>(), QUICK_TIMEOUT, &|others| {
-        let listed = |id: MemberId| others.members.iter().find(|member| member.id == id.0);
-        let is_caller = others.cluster_id == call.cluster && call.from != call.to && listed(call.from).is_some();
-        let here = find(&others, &config.cluster.advertise_peer_urls);
-        let called = listed(call.to).filter(|_| is_caller).map(|called| Called {
-            identity: MemberIdentity { cluster_id: call.cluster, member_id: call.to },
-            has_started: !called.client_urls.is_empty(),
-            has_own_name: called.name == config.member.name,
-            has_own_urls: here.is_some_and(|here| here.id == called.id),
-        });
-        ensure!(
-            called.is_some_and(|called| called.is(local)),
-            "its member list does not have both the caller and this member"
-        );
-        let urls = others.members.iter().filter(|member| member.id != call.to.0).flat_map(|member| &member.peer_urls);
+    let claimed_urls = call.peer_urls.iter().filter_map(|text| Url::parse(text).ok());
+    let caller_urls: Vec<Url> = claimed_urls.take(CALLER_URLS_MAX).collect();
+
+    query(config, &Vec::from_iter(&caller_urls), QUICK_TIMEOUT, &|cluster| {
+        let is_this_member = called_member(config, &cluster, call).is_some_and(|called| called.is(local));
+        ensure!(is_this_member, "the caller's member list does not have both the caller and this member");
+
+        let others = cluster.members.iter().filter(|member| member.id != call.to.0);
+        let urls = others.flat_map(|member| &member.peer_urls);
         Ok(urls.filter(|text| Url::parse(text).is_ok()).cloned().collect())
     })
 }
 
-/// Finds the member with these URLs, in any order.
-pub(super) fn find<'a>(others: &'a RemoteCluster, urls: &[Url]) -> Option<&'a RemoteMember> {
-    let find_by = |is_same: fn(&Url, &Url) -> bool| {
-        others.members.iter().find(|other| {
-            let known: Vec<Url> = other.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
-            are_same(&known, urls, is_same)
-        })
-    };
-    // Host names are resolved last, since that may be slow.
-    find_by(Url::is_same_endpoint).or_else(|| find_by(is_same_address))
+/// Describes the member that `call` is addressed to, as `cluster` lists it. Returns `None` unless `cluster` is the
+/// caller's, and lists both ends of the call.
+fn called_member(config: &Config, cluster: &RemoteCluster, call: &Handshake) -> Option<Called> {
+    let lists_caller = cluster.members.iter().any(|member| member.id == call.from.0);
+    if cluster.cluster_id != call.cluster || call.from == call.to || !lists_caller {
+        return None;
+    }
+
+    let called = cluster.members.iter().find(|member| member.id == call.to.0)?;
+    let at_own_urls = find(cluster, &config.cluster.advertise_peer_urls);
+    Some(Called {
+        identity: MemberIdentity { cluster_id: call.cluster, member_id: call.to },
+        has_started: !called.client_urls.is_empty(),
+        has_own_name: called.name == config.member.name,
+        has_own_urls: at_own_urls.is_some_and(|member| member.id == called.id),
+    })
 }
 
+/// Finds the member whose peer URLs are `urls`, in any order.
+pub(super) fn find<'a>(cluster: &'a RemoteCluster, urls: &[Url]) -> Option<&'a RemoteMember> {
+    // Host names are resolved last, since that may be slow.
+    find_by(cluster, urls, Url::is_same_endpoint).or_else(|| find_by(cluster, urls, is_same_address))
+}
+
+/// Finds the member whose peer URLs equal `urls` under the comparison `is_same`.
+fn find_by<'a>(cluster: &'a RemoteCluster, urls: &[Url], is_same: fn(&Url, &Url) -> bool) -> Option<&'a RemoteMember> {
+    cluster.members.iter().find(|member| {
+        let peer_urls: Vec<Url> = member.peer_urls.iter().filter_map(|text| Url::parse(text).ok()).collect();
+        are_same(&peer_urls, urls, is_same)
+    })
+}
+
+/// Returns the peer URLs of all members in --initial-cluster except this one.
 fn other_peer_urls(config: &Config) -> Vec<&Url> {
     let others = config.cluster.initial.iter().filter(|(name, _)| **name != config.member.name);
     others.flat_map(|(_, urls)| urls).collect()
@@ -128,11 +145,13 @@ pub(super) fn query_any<T>(config: &Config, timeout: Duration, read: &dyn Fn(Rem
     query(config, &other_peer_urls(config), timeout, read)
 }
 
+/// Fetches the member lists at `urls`, and blocks until `read` accepts one or all have failed.
 fn query<T>(config: &Config, urls: &[&Url], timeout: Duration, read: &dyn Fn(RemoteCluster) -> Result<T>) -> Result<T> {
     http::run(config, async |credentials| first_response(urls, timeout, credentials, read).await)?
 }
 
-/// Queries all members concurrently. One that is starting or hung accepts connections too, and would block a sequential
+/// Fetches the member lists at `urls`, and returns the first that `read` accepts, or else the last error. The requests
+/// run concurrently, since a member that is starting or hung accepts connections too, and would block a sequential
 /// loop.
 async fn first_response<T>(
     urls: &[&Url],
@@ -141,19 +160,24 @@ async fn first_response<T>(
     read: &dyn Fn(RemoteCluster) -> Result<T>,
 ) -> Result<T> {
     if urls.is_empty() {
-        bail!("it names no other member");
+        bail!("--initial-cluster names no other member");
     }
+
     let queries = urls.iter().map(|url| {
         Box::pin(async move {
             let response = within(timeout, fetch_members(url, credentials)).await;
             read(response.with_context(|| url.text().to_owned())?)
         })
     });
-    Ok(select_ok(queries).await?.0)
+    let (accepted, _pending) = select_ok(queries).await?;
+    Ok(accepted)
 }
 
+/// Fetches the cluster id and the member list from the member at `url`.
 pub(super) async fn fetch_members(url: &Url, credentials: &TlsCredentials) -> Result<RemoteCluster> {
-    RemoteCluster::parse(&send_request(url, credentials, Request::get("/members").body(Bytes::new())?).await?)
+    let request = Request::get("/members").body(Bytes::new())?;
+    let response = send_request(url, credentials, request).await?;
+    RemoteCluster::parse(&response)
 }
 
 #[cfg(test)]

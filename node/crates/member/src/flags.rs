@@ -1,10 +1,10 @@
-//! What the flags alone say about a member: its ids as a founder, its timeouts, and whether two URLs mean the same
-//! address.
+//! What the flags alone say about a member: its ids as an initial member, its timeouts, and whether two URLs mean the
+//! same address.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, bail};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Options, Url};
@@ -19,69 +19,85 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Derives the member id and the cluster id from the flags, by etcd's rules.
 pub fn identity_from_flags(config: &Config) -> MemberIdentity {
-    let id = |urls: &Vec<Url>| MemberId::at_bootstrap(&url_texts(urls), &config.cluster.token);
-    let member_ids: Vec<MemberId> = config.cluster.initial.values().map(id).collect();
+    let initial = &config.cluster.initial;
+    let member_ids: Vec<MemberId> = initial.values().map(|urls| initial_member_id(config, urls)).collect();
     MemberIdentity {
         cluster_id: ClusterId::of(&member_ids),
-        member_id: id(&config.cluster.initial[&config.member.name]),
+        member_id: initial_member_id(config, &initial[&config.member.name]),
     }
 }
 
-/// The members of a new cluster with these flags. Each member publishes its name once it has started.
+/// Returns the members of a new cluster with these flags, sorted by id. They have no names yet: each member publishes
+/// its name once it has started.
 pub fn members_from_flags(config: &Config) -> Vec<Member> {
-    let member = |urls: &Vec<Url>| {
-        let peer_urls = url_texts(urls);
-        Member::unstarted(MemberId::at_bootstrap(&peer_urls, &config.cluster.token), peer_urls, false)
-    };
-    let mut members: Vec<Member> = config.cluster.initial.values().map(member).collect();
+    let mut members = Vec::new();
+    for urls in config.cluster.initial.values() {
+        members.push(Member::unstarted(initial_member_id(config, urls), url_texts(urls), false));
+    }
     members.sort_by_key(|member| member.id);
     members
 }
 
-/// Refuses to bootstrap with flags that describe no valid cluster.
-pub fn check_can_bootstrap(config: &Config) -> Result<()> {
-    let cluster = &config.cluster;
-    let resolves_alike = || resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name]);
-    let elsewhere = cluster.elsewhere.as_ref().filter(|_| !resolves_alike());
-    elsewhere.or(cluster.unfit.as_ref()).map_or(Ok(()), |unfit| Err(anyhow!("{unfit}")))
+/// Derives the id of an initial member from its peer URLs and `--initial-cluster-token`.
+fn initial_member_id(config: &Config, peer_urls: &[Url]) -> MemberId {
+    MemberId::at_bootstrap(&url_texts(peer_urls), &config.cluster.token)
 }
 
-/// Warns a member with data of bootstrap settings that it ignores, but would need to heal itself.
+/// Refuses to bootstrap with flags that do not describe a valid cluster. May block while host names do not resolve.
+pub fn check_can_bootstrap(config: &Config) -> Result<()> {
+    let cluster = &config.cluster;
+    // --initial-cluster may spell this member's peer URLs differently, if they resolve to the same addresses.
+    if let Some(url_mismatch) = &cluster.elsewhere
+        && !resolve_alike(&cluster.advertise_peer_urls, &cluster.initial[&config.member.name])
+    {
+        bail!("{url_mismatch}");
+    }
+    if let Some(reason) = &cluster.unfit {
+        bail!("{reason}");
+    }
+    Ok(())
+}
+
+/// Logs a warning if the bootstrap flags are invalid. A member with data ignores them, but needs them to heal itself.
 pub fn warn_if_unfit(config: &Config) {
     if let Some(unfit) = &config.cluster.unfit {
         warn!(
-            "the initial cluster is invalid, and is ignored since this member has data; a rebuild or a new join, also \
-             by --auto-join or --rebuild-if-damaged, is refused until it is corrected",
+            "the initial cluster is invalid, and is ignored since this member has data. Correct --initial-cluster, or \
+             this member can't be rebuilt or rejoin, even with --auto-join or --rebuild-if-damaged",
             error = unfit
         );
     }
 }
 
-/// Warns a member that restores encrypted backups, and would go on to write plaintext ones.
+/// Logs a warning if the member restores encrypted backups, and would then write unencrypted ones.
 pub fn warn_if_encryption_ends(config: &Config, options: &Options) {
     let has_identity = config.restore.as_ref().is_some_and(|restore| restore.identity.is_some());
     let has_target = config.backup.dir.is_some() || options.backup_to.is_some();
     if has_identity && has_target && config.backup.recipients.is_empty() {
-        warn!("new backups are not encrypted: --restore-identity only reads; add --backup-recipients");
+        warn!("new backups are not encrypted: --restore-identity only decrypts. To encrypt, add --backup-recipients");
     }
 }
 
-/// The highest level that this member accepts.
+/// Returns the highest feature level that this member accepts: that of its build, unless its flags set a lower one.
 pub fn level_max(config: &Config) -> Level {
-    config.member.feature_level_max.map_or(Level::MAX, |level| Level(level).min(Level::MAX))
+    match config.member.feature_level_max {
+        Some(level) => Level(level).min(Level::MAX),
+        None => Level::MAX,
+    }
 }
 
-/// The shortest TTL that a lease is granted.
+/// Returns the shortest TTL that a lease is granted, which follows from the election timeout.
 pub fn ttl_seconds_min(config: &Config) -> i64 {
     let tick_ms = u64::try_from(config.raft.heartbeat_interval.as_millis()).unwrap_or(u64::MAX);
     kuorum_state::lease::ttl_seconds_min(config.raft.election_ticks as u64, tick_ms)
 }
 
-/// The timeout of a request that waits for other members.
+/// Returns the timeout of a request that waits for other members.
 pub fn request_timeout(config: &Config) -> Duration {
     REQUEST_TIMEOUT + 2 * config.raft.election_timeout
 }
 
+/// Returns the options of the WAL, which syncs unless `--unsafe-no-fsync` is set.
 pub fn log_options(config: &Config) -> LogOptions {
     LogOptions { unsafe_no_fsync: !config.member.fsync, ..LogOptions::default() }
 }
@@ -90,44 +106,55 @@ pub fn url_texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(|url| url.text().to_owned()).collect()
 }
 
-/// Whether two lists contain the same URLs.
+/// Returns true if two lists contain the same URLs in any order, as compared by `is_same`.
 pub fn are_same(one: &[Url], other: &[Url], is_same: impl Fn(&Url, &Url) -> bool) -> bool {
     let is_in = |urls: &[Url], url: &Url| urls.iter().any(|known| is_same(known, url));
     one.len() == other.len() && one.iter().all(|url| is_in(other, url)) && other.iter().all(|url| is_in(one, url))
 }
 
-/// Whether two URL lists resolve to the same addresses. Waits for names that do not resolve yet, as when a cluster
-/// starts.
+/// Returns true if two URL lists resolve to the same addresses. Waits up to [`RESOLVE_TIMEOUT`] for names that do not
+/// resolve yet, as when a cluster starts.
 fn resolve_alike(one: &[Url], other: &[Url]) -> bool {
+    if one.len() != other.len() {
+        return false;
+    }
+
     let waiting = Stopwatch::start();
-    while one.len() == other.len() && waiting.elapsed() < RESOLVE_TIMEOUT {
+    while waiting.elapsed() < RESOLVE_TIMEOUT {
         if are_same(one, other, is_same_address) {
             return true;
         }
-        let is_unknown = |url: &&Url| url.port() != 0 && addresses(url).is_empty();
-        let Some(unknown) = one.iter().chain(other).find(is_unknown) else { return false };
+
+        // The URL of a Unix socket has port 0, and never resolves.
+        let unresolved = one.iter().chain(other).find(|url| url.port() != 0 && addresses(url).is_empty());
+        let Some(unresolved) = unresolved else { return false };
         // etcd's wording.
-        warn!("failed to resolve URL Host", url = unknown.text(), host = unknown.host());
+        warn!("failed to resolve URL Host", url = unresolved.text(), host = unresolved.host());
         std::thread::sleep(RESOLVE_RETRY_DELAY);
     }
     false
 }
 
+/// Returns true if two URLs name the same endpoint, or resolve to a common address. May block for DNS.
 pub fn is_same_address(one: &Url, other: &Url) -> bool {
     one.is_same_endpoint(other) || shares_address(one, other)
 }
 
-/// Whether two URLs resolve to a common address.
+/// Returns true if two URLs have the same scheme and port, and their hosts resolve to a common address.
 fn shares_address(one: &Url, other: &Url) -> bool {
-    one.scheme() == other.scheme() && one.port() == other.port() && {
-        let known = addresses(one);
-        addresses(other).iter().any(|address| known.contains(address))
+    if one.scheme() != other.scheme() || one.port() != other.port() {
+        return false;
     }
+    let known = addresses(one);
+    addresses(other).iter().any(|address| known.contains(address))
 }
 
+/// Resolves the host of a URL. A failed lookup gives no addresses.
 fn addresses(url: &Url) -> Vec<IpAddr> {
-    let found = (url.host(), url.port()).to_socket_addrs();
-    found.map_or_else(|_| Vec::new(), |found| found.map(|found| found.ip()).collect())
+    match (url.host(), url.port()).to_socket_addrs() {
+        Ok(found) => found.map(|address| address.ip()).collect(),
+        Err(_) => Vec::new(),
+    }
 }
 
 #[cfg(test)]

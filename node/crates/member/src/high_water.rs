@@ -13,11 +13,13 @@ pub struct HighWater {
 }
 
 impl HighWater {
+    /// Returns the higher revision and the higher generation of both.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self { revision: self.revision.max(other.revision), generation: self.generation.max(other.generation) }
     }
 
+    /// Returns true if this mark is far enough above the `saved` one to be written to disk.
     pub fn is_worth_saving_over(self, saved: Self) -> bool {
         self.generation > saved.generation || self.revision.saturating_sub(saved.revision) > REVISIONS_UNSAVED_MAX
     }

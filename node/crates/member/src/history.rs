@@ -1,8 +1,8 @@
-//! Tells histories apart. A history is all that follows from one founding or one restore.
+//! Distinguishes histories. A history is all that follows from one bootstrap or one restore.
 //!
-//! etcd's ids derive from the flags, so two foundings with the same flags have the same ids. But each member draws a
+//! etcd's ids derive from the flags, so two bootstraps with the same flags have the same ids. But each member draws a
 //! random id for its data directory, and publishes it through Raft before it serves. These ids are the identity of the
-//! history: no other founding has any of them. Every release replicates them, so this needs no feature level.
+//! history: no other bootstrap has any of them. Every release replicates them, so this needs no feature level.
 //!
 //! Members of one history can still differ, as after a rollback of machines. So the identity never justifies a
 //! deletion.
@@ -38,17 +38,19 @@ pub struct ForcedStart {
     pub fences: bool,
 }
 
+/// The random id that a member drew for its data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectoryId {
     pub member: MemberId,
     pub random: u64,
 }
 
+/// Whether two members are of the same history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Relation {
     Same,
     Other,
-    /// One side has not served yet, or runs a build that does not tell its history.
+    /// One side has not served yet, or runs a build that does not report its history.
     Unknown,
 }
 
@@ -57,46 +59,55 @@ impl History {
         Self { cluster, directories: Vec::new(), removed: Vec::new(), forced_out: Vec::new(), last_force: None }
     }
 
-    /// The generation of the last forced start, or 0.
+    /// Returns the generation of the last forced start, or 0 if there was none.
     pub fn generation(&self) -> u64 {
         self.last_force.map_or(0, |force| force.generation)
     }
 
-    /// Adds what the replicated member list says.
+    /// Records the data directories and the removed members of the replicated member list.
     pub fn observe(&mut self, members: &Members) {
-        let started = members.list().into_iter().filter(|member| member.data_dir != 0);
-        started.for_each(|member| self.remember(DirectoryId { member: member.id, random: member.data_dir }));
+        for member in members.list() {
+            // A member has the directory id 0 until it has published its own.
+            if member.data_dir != 0 {
+                self.remember(DirectoryId { member: member.id, random: member.data_dir });
+            }
+        }
         self.removed = members.removed();
     }
 
-    /// All that these members know. `None` if there is none, or if they are of different histories.
-    pub fn agreed<'a>(told: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
-        let mut told = told.into_iter();
-        let mut agreed = told.next()?.clone();
-        for other in told {
-            if agreed.relation(other) == Relation::Other {
+    /// Merges the histories that several members report. Returns `None` if there is no report, or if the members are of
+    /// different histories.
+    pub fn agreed<'a>(reported: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
+        let mut reported = reported.into_iter();
+        let mut merged = reported.next()?.clone();
+        for other in reported {
+            if merged.relation(other) == Relation::Other {
                 return None;
             }
-            other.directories.iter().for_each(|directory| agreed.remember(*directory));
-            agreed.forced_out.extend(&other.forced_out);
-            agreed.last_force = agreed.last_force.max(other.last_force);
+            for directory in &other.directories {
+                merged.remember(*directory);
+            }
+            merged.forced_out.extend(&other.forced_out);
+            merged.last_force = merged.last_force.max(other.last_force);
         }
-        agreed.forced_out.sort();
-        agreed.forced_out.dedup();
-        Some(agreed)
+
+        merged.forced_out.sort();
+        merged.forced_out.dedup();
+        Some(merged)
     }
 
-    /// Whether `--force-new-cluster` has dropped a member here that the other has not removed.
+    /// Returns true if `--force-new-cluster` has dropped a member in this history that `other` has not removed.
     pub fn has_forced_out_more(&self, other: &Self) -> bool {
         self.forced_out.iter().any(|id| !other.removed.contains(id))
     }
 
-    /// Whether the other knows nothing of a `--force-new-cluster` here. A member that has just joined knows only the
-    /// dropped ids.
+    /// Returns true if `--force-new-cluster` has dropped a member in this history, and `other` knows nothing of that.
+    /// Both lists of `other` count, since a member that has just joined knows only the dropped ids.
     pub fn has_left_behind(&self, other: &Self) -> bool {
         self.forced_out.iter().any(|id| !other.removed.contains(id) && !other.forced_out.contains(id))
     }
 
+    /// Returns whether `other` is the same history, as far as the cluster ids and the data directories show.
     pub fn relation(&self, other: &Self) -> Relation {
         if self.cluster != other.cluster {
             return Relation::Other;
@@ -104,10 +115,18 @@ impl History {
         if self.directories.iter().any(|own| other.directories.contains(own)) {
             return Relation::Same;
         }
-        let has_twin = |own: &DirectoryId| other.directories.iter().any(|theirs| theirs.member == own.member);
-        if self.directories.iter().any(has_twin) { Relation::Other } else { Relation::Unknown }
+
+        // No directory is shared. So a member id on both sides has served from two directories, after two bootstraps.
+        for own in &self.directories {
+            if other.directories.iter().any(|theirs| theirs.member == own.member) {
+                return Relation::Other;
+            }
+        }
+        Relation::Unknown
     }
 
+    /// Adds a data directory, unless it is known. A full list drops the one in its middle, and keeps the oldest and
+    /// newest.
     pub fn remember(&mut self, directory: DirectoryId) {
         if self.directories.contains(&directory) {
             return;

@@ -10,9 +10,9 @@ pub const STORE_TEMPORARY: &str = "store.new";
 /// The small files in `member` that record a step of the member's life.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Marker {
-    /// With `--auto-join`: it has seen all founders without data, and has not started since.
+    /// With `--auto-join`: this member has seen all initial members without data, and has not started since.
     Agreement,
-    /// It is a founder. Holds the highest feature level of the build that made it.
+    /// This is an initial member. Holds the highest feature level of the build that made it.
     InitialMember,
     /// A restore has made the directory, and no member has started on it.
     NeverStarted,
@@ -28,7 +28,8 @@ pub enum Marker {
     Conflict,
     /// Holds the index of the entry that this member has given up.
     GivenUp,
-    /// It has founded a second cluster. Holds the real cluster's peer URLs, and on a second line the finding.
+    /// This member has bootstrapped a second cluster. Holds the real cluster's peer URLs, and on a second line the
+    /// finding.
     SecondCluster,
     /// Holds the cluster id in hex, and then the others' peer URLs, one per line.
     Peers,
@@ -54,7 +55,7 @@ pub enum Marker {
     WalDir,
     /// Names the store in use.
     Current,
-    /// Names a store that has writes which the Raft snapshot in its place lacks.
+    /// Names a store that has writes which are missing from the Raft snapshot that replaced it.
     Diverged,
     /// Holds the members that discovery has found.
     Discovered,
@@ -71,8 +72,8 @@ pub enum Marker {
     MovingWal,
 }
 
-/// The first two are named like index checkpoints of no store, because builds before feature levels remove those at a
-/// start.
+/// The file name of each marker. The first two are named like index checkpoints of no store, because builds before
+/// feature levels remove those at a start.
 const MARKER_NAMES: [(Marker, &str); 30] = [
     (Marker::NeverStarted, "index-0"),
     (Marker::InitialMember, "index-00"),
@@ -107,17 +108,19 @@ const MARKER_NAMES: [(Marker, &str); 30] = [
 ];
 
 impl Marker {
+    /// Returns the marker's file name.
     pub fn name(self) -> &'static str {
-        MARKER_NAMES.iter().find(|(marker, _)| *marker == self).expect("every marker has a name").1
+        let (_, name) = MARKER_NAMES.iter().find(|(marker, _)| *marker == self).expect("every marker has a name");
+        name
     }
 
-    /// Whether any marker has this file name.
+    /// Returns true if any marker has this file name.
     pub fn is_name(name: &str) -> bool {
         MARKER_NAMES.iter().any(|(_, known)| *known == name)
     }
 }
 
-/// Whether a name is that of a store's directory.
+/// Returns true for the name of a store's directory: `store`, or `store-` and a Raft index in hex.
 pub fn is_store(name: &str) -> bool {
     name == FIRST || name.strip_prefix("store-").is_some_and(|index| u64::from_str_radix(index, 16).is_ok())
 }

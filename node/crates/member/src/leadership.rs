@@ -1,9 +1,10 @@
 //! Decides when the leader transfers leadership because of `--leader-priority`. It does no I/O, and reads no clock.
 //!
-//! Votes are not affected: any voter may win an election. The leader then hands over to the highest priority above its
-//! own that has been fit for a while. That wait grows with the recent transfers to the same member, whatever undid
-//! them, so one that flaps is left alone for longer each time. Leaders change, so the members tell each other of the
-//! transfers that they know. None is stored on disk.
+//! Votes are not affected: any voter may win an election. The leader then transfers leadership to the voter with the
+//! highest priority above its own that has been *fit* (healthy, see [`Fitness`]) for a while. That wait is the voter's
+//! *probation*. It grows with the recent transfers to the same member, whatever undid them, so a member that flaps is
+//! left alone for longer each time. Leaders change, so the members report to each other the transfers that they know.
+//! None is stored on disk.
 //!
 //! An operator's `move-leader` comes first. It holds until the next election or the next change of the voters, against
 //! each member until that one restarts.
@@ -20,15 +21,16 @@ use serde::{Deserialize, Serialize};
 /// How long a member must have been fit, by the number of remembered transfers to it.
 const WAITS_MS: [u64; 5] = [15_000, 30_000, 2 * 60_000, 8 * 60_000, 32 * 60_000];
 /// The longest wait for a higher priority while a lower one is ready. It saves a second transfer.
-const PATIENCE_MS: u64 = 30_000;
+const HIGHER_PRIORITY_WAIT_MS_MAX: u64 = 30_000;
 /// The most transfers, to all members together, in any window of this length.
 pub const TRANSFERS_MAX: usize = 3;
 pub const WINDOW_MS: u64 = 10 * 60_000;
-/// How long a transfer is remembered. An age grows no faster when it is told, so an almost forgotten one is not learned
-/// again.
+/// How long a transfer is remembered.
 const MEMORY_MS: u64 = 2 * 3_600_000;
+/// A reported age does not include the time in transit. So an almost forgotten transfer is not learned again, or the
+/// members would keep it alive between them.
 const LEARNED_AGE_MS_MAX: u64 = MEMORY_MS - 60_000;
-/// The limit allows 36 transfers in that time.
+/// The most transfers that are remembered. The rate limit allows 36 within [`MEMORY_MS`].
 const REMEMBERED_MAX: usize = 64;
 
 /// The voters, as one member has just seen them.
@@ -47,7 +49,7 @@ pub struct View {
 pub struct Voter {
     pub id: MemberId,
     pub name: String,
-    /// 0 if it has not told any.
+    /// 0 if the voter has not reported a priority.
     pub priority: u32,
     pub fitness: Fitness,
     pub uptime_ms: u64,
@@ -97,7 +99,7 @@ pub enum Cause {
     Unknown,
 }
 
-/// An attempt to transfer leadership, as the members tell it. One that fails stalls writes, and so counts too.
+/// An attempt to transfer leadership, as the members report it. One that fails stalls writes, and so counts too.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Transfer {
     pub id: TransferId,
@@ -136,79 +138,113 @@ pub struct Choice {
 }
 
 impl Preference {
+    /// Records an operator's `move-leader` to this member, which overrules the priorities.
     pub fn choose(&mut self, choice: Choice) {
         self.choice = Some(choice);
     }
 
-    /// The transfers to tell to other members.
+    /// Returns the remembered transfers with their present ages, to be reported to other members.
     pub fn transfers(&self, now_ms: u64) -> Vec<Transfer> {
-        let remembered = self.transfers.iter().filter(|(_, known)| known.until_ms > now_ms);
-        let told = |(id, known): (&TransferId, &Remembered)| Transfer {
-            id: *id,
-            to: known.to.clone(),
-            age_ms: (now_ms + MEMORY_MS).saturating_sub(known.until_ms),
-        };
-        remembered.map(told).collect()
+        let mut transfers = Vec::new();
+        for (id, known) in &self.transfers {
+            if known.until_ms > now_ms {
+                let age_ms = (now_ms + MEMORY_MS).saturating_sub(known.until_ms);
+                transfers.push(Transfer { id: *id, to: known.to.clone(), age_ms });
+            }
+        }
+        transfers
     }
 
-    /// Adds the transfers that another member has told.
-    pub fn learn(&mut self, told: &[Transfer], now_ms: u64) {
+    /// Remembers the transfers that another member has reported, and forgets those that have expired.
+    pub fn learn(&mut self, reported: &[Transfer], now_ms: u64) {
         self.transfers.retain(|_, known| known.until_ms > now_ms);
-        for Transfer { id, to, age_ms } in told.iter().filter(|told| told.age_ms <= LEARNED_AGE_MS_MAX) {
-            let until_ms = now_ms + MEMORY_MS - age_ms;
-            self.transfers.entry(*id).or_insert_with(|| Remembered { to: to.clone(), until_ms });
+
+        for Transfer { id, to, age_ms } in reported {
+            if *age_ms <= LEARNED_AGE_MS_MAX {
+                let until_ms = now_ms + MEMORY_MS - age_ms;
+                self.transfers.entry(*id).or_insert_with(|| Remembered { to: to.clone(), until_ms });
+            }
         }
+
+        // The ids sort by term and time, so the oldest go first.
         while self.transfers.len() > REMEMBERED_MAX {
             self.transfers.pop_first();
         }
     }
 
-    /// A transfer counts as attempted once it is decided.
+    /// Decides whether this member transfers leadership now. A transfer counts as attempted once it is decided.
     pub fn decide(&mut self, view: &View) -> Decision {
-        self.observe(view);
+        self.update_fit_since(view);
         let Some(term) = view.leads_in else { return Decision::Stay };
-        let own = view.voters.iter().find(|voter| voter.id == view.own).map_or(u32::MAX, |own| own.priority);
-        let mut candidates = Vec::from_iter(view.voters.iter().filter(|voter| voter.priority > own));
+        let Some(own) = view.voters.iter().find(|voter| voter.id == view.own) else { return Decision::Stay };
+
+        // The highest priority comes first. Among equal ones, a voter that is ready comes first.
+        let mut candidates: Vec<&Voter> = view.voters.iter().filter(|voter| voter.priority > own.priority).collect();
         candidates.sort_by_key(|voter| (Reverse(voter.priority), self.wait_cause(voter, view).is_some(), voter.id));
+
         let mut first_delay = None;
         for voter in candidates {
             let Some(cause) = self.wait_cause(voter, view) else {
                 let id = TransferId { term, leader_ms: view.now_ms };
                 self.learn(&[Transfer { id, to: voter.name.clone(), age_ms: 0 }], view.now_ms);
-
                 return Decision::Transfer(voter.id);
             };
             first_delay.get_or_insert(Delay { preferred: voter.id, cause });
-            if matches!(cause, Cause::Probation { left_ms: ..=PATIENCE_MS, transfers: 0 | 1 }) {
+
+            // Waiting for this voter saves a second transfer, if it does not flap.
+            let is_ready_soon =
+                matches!(cause, Cause::Probation { left_ms: ..=HIGHER_PRIORITY_WAIT_MS_MAX, transfers: 0 | 1 });
+            if is_ready_soon {
                 break;
             }
         }
         first_delay.map_or(Decision::Stay, Decision::Wait)
     }
 
-    /// The voter for a leader that has to step down. `None` if the priorities make no difference.
+    /// Chooses the next leader for a leader that has to step down: the caught-up voter with the highest priority.
+    /// Returns `None` if no such voter has a higher priority than the lowest of the other voters.
     pub fn successor(&self, view: &View) -> Option<MemberId> {
-        let others = || view.voters.iter().filter(|voter| voter.id != view.own);
-        let lowest = others().map(|voter| voter.priority).min()?;
-        let is_trusted =
-            |voter: &Voter| self.transfers_to(voter, view.now_ms) <= 1 || self.probation(voter, view).is_none();
-        let able = others().filter(|voter| voter.fitness == Fitness::CaughtUp && is_trusted(voter));
-        able.filter(|voter| voter.priority > lowest).max_by_key(|voter| voter.priority).map(|voter| voter.id)
+        let others: Vec<&Voter> = view.voters.iter().filter(|voter| voter.id != view.own).collect();
+        let lowest_priority = others.iter().map(|voter| voter.priority).min()?;
+
+        let mut candidates = Vec::new();
+        for voter in others {
+            let is_flapping = self.transfers_to(voter, view.now_ms) > 1 && self.probation(voter, view).is_some();
+            if voter.priority > lowest_priority && voter.fitness == Fitness::CaughtUp && !is_flapping {
+                candidates.push(voter);
+            }
+        }
+        candidates.into_iter().max_by_key(|voter| voter.priority).map(|voter| voter.id)
     }
 
-    /// The time counts from the member's start, from its last leadership, and from the last transfer to it. Its trouble
-    /// may have been too short to be seen.
-    fn observe(&mut self, view: &View) {
-        let since_ms = |voter: &Voter| {
-            let started_ms = view.now_ms.saturating_sub(voter.uptime_ms);
-            let transfers = self.transfers.values().filter(|known| known.to == voter.name);
-            let tried_ms = transfers.map(|known| known.until_ms.saturating_sub(MEMORY_MS)).max().unwrap_or(0);
-            self.fit_since_ms.get(&voter.id).map_or(view.now_ms, |since_ms| started_ms.max(tried_ms).max(*since_ms))
-        };
-        let fit = view.voters.iter().filter(|voter| voter.fitness != Fitness::Unfit && view.leader != Some(voter.id));
-        self.fit_since_ms = fit.map(|voter| (voter.id, since_ms(voter))).collect();
+    /// Records since when each voter has been fit. An unfit voter and the leader have no such time, and so begin anew.
+    fn update_fit_since(&mut self, view: &View) {
+        let mut fit_since_ms = BTreeMap::new();
+        for voter in &view.voters {
+            if voter.fitness == Fitness::Unfit || view.leader == Some(voter.id) {
+                continue;
+            }
+
+            let since_ms = match self.fit_since_ms.get(&voter.id) {
+                None => view.now_ms,
+                Some(known_ms) => {
+                    // A restart or a transfer begins the time anew: the trouble may have been too short to be seen.
+                    let started_ms = view.now_ms.saturating_sub(voter.uptime_ms);
+                    started_ms.max(self.last_transfer_ms(voter)).max(*known_ms)
+                }
+            };
+            fit_since_ms.insert(voter.id, since_ms);
+        }
+        self.fit_since_ms = fit_since_ms;
     }
 
+    /// Returns the time of the last remembered transfer to `voter`, or 0 if there is none.
+    fn last_transfer_ms(&self, voter: &Voter) -> u64 {
+        let transfers = self.transfers.values().filter(|known| known.to == voter.name);
+        transfers.map(|known| known.until_ms.saturating_sub(MEMORY_MS)).max().unwrap_or(0)
+    }
+
+    /// Returns why leadership can't be transferred to `voter` now, or `None` if it can.
     fn wait_cause(&self, voter: &Voter, view: &View) -> Option<Cause> {
         if self.is_overruled(voter, view) {
             return Some(Cause::MovedByHand);
@@ -216,32 +252,57 @@ impl Preference {
         if voter.fitness == Fitness::Unfit {
             return Some(Cause::Unfit);
         }
-        let behind = (voter.fitness == Fitness::Behind).then_some(Cause::Behind);
-        self.probation(voter, view).or_else(|| self.limit(view.now_ms)).or(behind)
+        if let Some(probation) = self.probation(voter, view) {
+            return Some(probation);
+        }
+        if let Some(limit) = self.rate_limit(view.now_ms) {
+            return Some(limit);
+        }
+        if voter.fitness == Fitness::Behind {
+            return Some(Cause::Behind);
+        }
+        None
     }
 
+    /// Returns true if an operator's `move-leader` to this member still holds against `voter`. It ends with an
+    /// election, a change of the voters, or a restart of `voter`.
     fn is_overruled(&self, voter: &Voter, view: &View) -> bool {
-        self.choice.as_ref().is_some_and(|Choice { term, at_ms, voters }| {
-            let has_restarted = view.now_ms.saturating_sub(voter.uptime_ms) > *at_ms;
-            let are_same = voters.len() == view.voters.len() && view.voters.iter().all(|now| voters.contains(&now.id));
-            view.leads_in.is_some_and(|now| now == *term || now == term + 1) && are_same && !has_restarted
-        })
+        let Some(choice) = &self.choice else { return false };
+        let Some(term) = view.leads_in else { return false };
+
+        // The move itself raises the term by one.
+        let is_same_leadership = term == choice.term || term == choice.term + 1;
+        let has_same_voters = choice.voters.len() == view.voters.len()
+            && view.voters.iter().all(|current| choice.voters.contains(&current.id));
+        let has_restarted = view.now_ms.saturating_sub(voter.uptime_ms) > choice.at_ms;
+        is_same_leadership && has_same_voters && !has_restarted
     }
 
+    /// Returns the rest of `voter`'s probation, or `None` if it has been fit for long enough. Each recent transfer to
+    /// it makes the probation longer.
     fn probation(&self, voter: &Voter, view: &View) -> Option<Cause> {
         let transfers = self.transfers_to(voter, view.now_ms);
-        let since_ms = self.fit_since_ms.get(&voter.id).copied().unwrap_or(view.now_ms);
-        let left_ms = (since_ms + WAITS_MS[transfers.min(WAITS_MS.len() - 1)]).saturating_sub(view.now_ms);
+        let wait_ms = WAITS_MS[transfers.min(WAITS_MS.len() - 1)];
+        let fit_since_ms = self.fit_since_ms.get(&voter.id).copied().unwrap_or(view.now_ms);
+
+        let left_ms = (fit_since_ms + wait_ms).saturating_sub(view.now_ms);
         (left_ms > 0).then_some(Cause::Probation { left_ms, transfers })
     }
 
-    fn limit(&self, now_ms: u64) -> Option<Cause> {
-        let mut ages_ms = Vec::from_iter(self.transfers(now_ms).iter().map(|transfer| transfer.age_ms));
+    /// Returns the wait until the next transfer is allowed, or `None` if the last [`WINDOW_MS`] had fewer than
+    /// [`TRANSFERS_MAX`] transfers.
+    fn rate_limit(&self, now_ms: u64) -> Option<Cause> {
+        let mut ages_ms: Vec<u64> = self.transfers(now_ms).iter().map(|transfer| transfer.age_ms).collect();
         ages_ms.sort_unstable();
-        let age_ms = ages_ms.get(TRANSFERS_MAX - 1).filter(|age_ms| **age_ms <= WINDOW_MS)?;
-        Some(Cause::Limit { left_ms: WINDOW_MS - age_ms })
+
+        let oldest_counted_ms = *ages_ms.get(TRANSFERS_MAX - 1)?;
+        if oldest_counted_ms > WINDOW_MS {
+            return None;
+        }
+        Some(Cause::Limit { left_ms: WINDOW_MS - oldest_counted_ms })
     }
 
+    /// Counts the remembered transfers to `voter`.
     fn transfers_to(&self, voter: &Voter, now_ms: u64) -> usize {
         self.transfers.values().filter(|known| known.to == voter.name && known.until_ms > now_ms).count()
     }

@@ -1,6 +1,6 @@
 //! The description of a member, which the server and its clients share.
 //!
-//! - [`flags`] derives a member's ids and timeouts from its flags. [`history`] tells clusters with equal ids apart.
+//! - [`flags`] derives a member's ids and timeouts from its flags. [`history`] distinguishes clusters with equal ids.
 //! - [`member_state`] is what a member reports of itself, and [`pod`] where it runs.
 //! - [`high_water`] is what it remembers of recoveries on other machines.
 //! - [`leadership`] decides when `--leader-priority` transfers leadership.

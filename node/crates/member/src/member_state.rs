@@ -1,4 +1,4 @@
-//! The state that a member tells its peers and `kuorum status`, also while it can't serve.
+//! The state that a member reports to its peers and `kuorum status`, also while it can't serve.
 
 use std::fmt;
 use std::path::{self, Path};
@@ -10,6 +10,7 @@ use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::flags::url_texts;
 use crate::high_water::HighWater;
 use crate::history::History;
 use crate::leadership::{Delay, Transfer};
@@ -20,6 +21,7 @@ pub const ROUTE: &str = "/kuorum/member-state";
 /// Client URLs answer [`ROUTE`] too, in HTTP/1.0. With TLS, the caller must offer this ALPN protocol.
 pub const PROTOCOL: &[u8] = b"kuorum-state";
 
+/// The report of one member. Members of different releases exchange it as JSON, so no serialized name may change.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MemberState {
     pub name: String,
@@ -33,10 +35,10 @@ pub struct MemberState {
     /// The absolute path of the data directory, and that of `--wal-dir` if it lies outside.
     #[serde(default)]
     pub paths: Vec<String>,
-    /// The advertised ones. A member list lacks the name of a member until the entry that publishes it is applied.
+    /// The advertised peer URLs. They identify a member whose name is not published in the member list yet.
     #[serde(default)]
     pub peer_urls: Vec<String>,
-    /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not tell.
+    /// How far its backups reach. `None` if it takes none, does not run, or runs a build that does not report it.
     #[serde(default)]
     pub backups: Option<BackupReach>,
     /// Replaces `backups` on an open route, see [`MemberState::hide_backup_target`].
@@ -51,7 +53,7 @@ pub struct MemberState {
     /// Whether its build knows `--notify-clients`.
     #[serde(default)]
     pub takes_notify_clients: bool,
-    /// Whether its flags let it found a cluster if it loses its data.
+    /// Whether its flags let it bootstrap a cluster if it loses its data.
     #[serde(default, rename = "may_found")]
     pub may_bootstrap: bool,
     /// `None` without `--standby`.
@@ -84,10 +86,11 @@ pub struct MemberState {
 pub struct Standby {
     /// It has every write that was acknowledged before this Unix time on its clock. `None` if it has never caught up.
     pub current_at_ms: Option<u64>,
-    /// The age of that time when the state was told.
+    /// The age of that time when the state was reported.
     pub lag_ms: Option<u64>,
 }
 
+/// A member's `--leader-priority`, and the leadership transfers that it knows of.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Leadership {
     pub priority: u32,
@@ -124,7 +127,7 @@ pub enum BackupSource {
     /// A path, or the URL of `--backup-to`.
     Directory(String),
     Plugin(String),
-    /// The member has told neither the place, nor whether the backups are encrypted. Never sent.
+    /// The member has reported neither the place, nor whether the backups are encrypted. Never sent.
     Hidden,
 }
 
@@ -141,30 +144,33 @@ impl MemberState {
         serde_json::to_string(self).expect("numbers and texts are always JSON")
     }
 
-    /// Whether this is the state of a listed member. One without data knows no id.
+    /// Returns true if this is the state of `member`, by id, name or peer URL. A member without data knows no id.
     pub fn is_of(&self, member: &Member) -> bool {
         self.data.as_ref().is_some_and(|data| data.member == member.id)
             || self.name == member.name
             || self.has_url_of(&member.peer_urls)
     }
 
-    /// Whether it takes part in Raft, and has found peers of another side.
+    /// Returns true if the member takes part in Raft, and reports a conflict with its peers.
     pub fn is_in_conflict(&self) -> bool {
         matches!(self.phase, Phase::NoLeader | Phase::Running) && self.wait_report.is_some()
     }
 
+    /// Returns true if the member advertises any of these peer URLs.
     pub fn has_url_of(&self, peer_urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| peer_urls.contains(url))
     }
 
-    /// Whether both states come from one member. Its name is not enough: a former member may still run under it.
+    /// Returns true if both states come from one member. The name is not enough: a former member may still run under
+    /// it.
     pub fn is_same_member(&self, other: &Self) -> bool {
         let own_data = self.data.as_ref().map(|data| (data.member, &data.history));
         let other_data = other.data.as_ref().map(|data| (data.member, &data.history));
         self.name == other.name && own_data == other_data
     }
 
-    /// Leaves only how far the backups reach. To older builds, that is then unknown.
+    /// Removes the backup target from the state, and keeps only how far the backups reach. Older builds then read the
+    /// reach as unknown.
     pub fn hide_backup_target(&mut self) {
         if let Some(BackupReach::Until(BackupEnd { revision, index, history, .. })) = self.backups {
             self.hidden_backups = Some(HiddenBackups { revision, index, history });
@@ -172,24 +178,29 @@ impl MemberState {
         }
     }
 
-    /// How far the backups reach, whether or not their target is hidden.
+    /// Returns how far the member's backups reach, whether or not their target is hidden. `None` if it reports no
+    /// backups.
     pub fn backup_reach(&self) -> Option<BackupReach> {
         let Some(HiddenBackups { revision, index, history }) = self.hidden_backups else { return self.backups.clone() };
         let source = BackupSource::Hidden;
         Some(BackupReach::Until(BackupEnd { revision, index, history, source, is_encrypted: false }))
     }
 
-    /// The state for a caller who has not logged in. A finding about corrupt data may quote keys.
+    /// Returns the state for a caller who has not logged in. It replaces the texts about corrupt data, which may quote
+    /// keys.
     #[must_use]
     pub fn without_findings(mut self) -> Self {
-        let hidden = || "the member's log has the details".to_owned();
-        if let (Phase::Corrupt, Some(wait_report)) = (self.phase, &mut self.wait_report) {
-            wait_report.reason = hidden();
+        const HIDDEN: &str = "the member's log has the details";
+        if self.phase == Phase::Corrupt
+            && let Some(wait_report) = &mut self.wait_report
+        {
+            HIDDEN.clone_into(&mut wait_report.reason);
         }
+
         for copy in &mut self.set_aside {
-            copy.reason = hidden();
-            if let Coverage::Unproved(why) = &mut copy.coverage {
-                *why = hidden();
+            HIDDEN.clone_into(&mut copy.reason);
+            if let Coverage::Unproved(reason) = &mut copy.coverage {
+                HIDDEN.clone_into(reason);
             }
         }
         self
@@ -279,7 +290,7 @@ pub enum Coverage {
     Pending,
     /// The cluster has all that can be read of the copy.
     Complete,
-    /// The copy has writes that the cluster lacks. The text names no key.
+    /// The copy has writes that are missing in the cluster. The text names no key.
     Lacking(String),
     /// The text says why the comparison proves nothing, such as a compaction.
     Unproved(String),
@@ -292,24 +303,29 @@ pub enum Coverage {
 pub struct SharedMemberState(Arc<Mutex<MemberState>>);
 
 impl SharedMemberState {
+    /// Creates the state of a starting member, with the fields that follow from its flags.
     pub fn new(config: &Config, options: &Options) -> Self {
-        let (data_dir, wal_dir) = (config.member.data_dir.as_path(), config.member.wal_dir());
-        let text = |dir: &Path| path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
-        let outside = Some(wal_dir.as_path()).filter(|dir| !dir.starts_with(data_dir));
-        let paths = std::iter::once(data_dir).chain(outside).map(text).collect();
-        let peer_urls = config.cluster.advertise_peer_urls.iter().map(|url| url.text().to_owned()).collect();
-        Self(Arc::new(Mutex::new(MemberState {
+        let data_dir = &config.member.data_dir;
+        let wal_dir = config.member.wal_dir();
+        let mut paths = vec![absolute_text(data_dir)];
+        if !wal_dir.starts_with(data_dir) {
+            paths.push(absolute_text(&wal_dir));
+        }
+
+        let state = MemberState {
             name: config.member.name.clone(),
             paths,
-            peer_urls,
+            peer_urls: url_texts(&config.cluster.advertise_peer_urls),
             takes_notify_clients: true,
             may_bootstrap: !config.cluster.joins_existing,
             standby: options.is_standby.then(Standby::default),
             pod: Pod::of(config, options),
             ..MemberState::default()
-        })))
+        };
+        Self(Arc::new(Mutex::new(state)))
     }
 
+    /// Returns a copy of the state, with the lag of a standby as of now.
     pub fn get(&self) -> MemberState {
         let mut state = self.0.lock().clone();
         if let Some(standby) = &mut state.standby {
@@ -318,9 +334,16 @@ impl SharedMemberState {
         state
     }
 
+    /// Changes the state under its lock.
     pub fn update(&self, change: impl FnOnce(&mut MemberState)) {
         change(&mut self.0.lock());
     }
+}
+
+/// Returns the absolute form of a path as text, or the path as given if that fails.
+fn absolute_text(dir: &Path) -> String {
+    let absolute = path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    absolute.display().to_string()
 }
 
 #[cfg(test)]
@@ -328,14 +351,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hidden_backups_still_tell_how_far_they_reach() {
+    fn hidden_backups_still_report_how_far_they_reach() {
         let source = BackupSource::Directory("/secret".into());
         let end = BackupEnd { revision: 5, index: 9, history: 1, source, is_encrypted: false };
         let mut state = MemberState { backups: Some(BackupReach::Until(end.clone())), ..MemberState::default() };
         state.hide_backup_target();
-        let told = state.to_json();
-        assert!(!told.contains("secret") && !told.contains("encrypted"), "{told}");
-        let read: MemberState = serde_json::from_str(&told).unwrap();
+        let json = state.to_json();
+        assert!(!json.contains("secret") && !json.contains("encrypted"), "{json}");
+        let read: MemberState = serde_json::from_str(&json).unwrap();
         assert_eq!(read.backup_reach(), Some(BackupReach::Until(BackupEnd { source: BackupSource::Hidden, ..end })));
     }
 
@@ -359,7 +382,7 @@ mod tests {
             }],
             ..MemberState::default()
         };
-        let told = state.without_findings().to_json();
-        assert!(!told.contains("secret") && told.contains("salvage it") && told.contains("/copy"), "{told}");
+        let json = state.without_findings().to_json();
+        assert!(!json.contains("secret") && json.contains("salvage it") && json.contains("/copy"), "{json}");
     }
 }

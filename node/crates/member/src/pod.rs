@@ -21,14 +21,15 @@ pub struct Pod {
 }
 
 impl Pod {
-    /// `None` unless the member has `--auto-join`, and the name of its pod.
+    /// Describes this member's pod from the chart's environment variables. Returns `None` unless the member has
+    /// `--auto-join`, and is named like its pod.
     pub fn of(config: &Config, options: &Options) -> Option<Self> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let name = &config.member.name;
         if !options.auto_join || variable(NAME_VARIABLE)? != *name {
             return None;
         }
 
+        // The pods of a StatefulSet have the URLs SCHEME://POD.DOMAIN:PORT, which differ only in POD.
         let own_url = config.cluster.advertise_client_urls.first().map_or("", |url| url.text());
         let mut sibling_urls = Vec::new();
         if let Some((scheme, domain_and_port)) = own_url.split_once(&format!("://{name}.")) {
@@ -36,23 +37,30 @@ impl Pod {
                 sibling_urls.push(format!("{scheme}://{other}.{domain_and_port}"));
             }
         }
+
         Some(Self { namespace: variable(NAMESPACE_VARIABLE), checksum: variable(CHECKSUM_VARIABLE), sibling_urls })
     }
 
-    /// A pod in the same namespace.
+    /// Returns the full name of the pod `name` in this pod's namespace.
     pub fn named<'a>(&'a self, name: &'a str) -> PodName<'a> {
         PodName { namespace: self.namespace.as_deref(), name }
     }
 }
 
-/// Whether these are the names of two pods of one StatefulSet.
+/// Returns true if these are the names of two different pods of one StatefulSet.
 pub fn are_siblings(one: &str, other: &str) -> bool {
     one != other && stateful_set_of(one).is_some() && stateful_set_of(one) == stateful_set_of(other)
 }
 
+/// Returns the StatefulSet of a pod named `SET-ORDINAL`, or `None` for any other name.
 fn stateful_set_of(pod: &str) -> Option<&str> {
     let (stateful_set, ordinal) = pod.rsplit_once('-')?;
     ordinal.parse::<u32>().is_ok().then_some(stateful_set)
+}
+
+/// Reads an environment variable. An empty one counts as not set.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]

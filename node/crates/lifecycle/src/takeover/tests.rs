@@ -152,7 +152,7 @@ fn a_stale_database_is_no_source_of_a_restore() {
     assert_eq!((refusal("d"), refusal("d/member/snap/db")), (None, None));
     lay_out_both(root.path(), "d/kuorum", "d/kuorum/member/wal", "d/member/wal");
     for path in ["d", "d/member/snap/db"] {
-        assert!(refusal(path).unwrap().contains("a member of Kuorum has gone on from this etcd"));
+        assert!(refusal(path).unwrap().contains("a Kuorum member took it over"));
     }
     settle_data_dir(&flags(root.path(), None)).unwrap();
     for path in ["d", "d/member/snap/db"] {

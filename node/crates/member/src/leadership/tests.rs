@@ -84,9 +84,9 @@ fn each_leader_in_turn_leaves_a_member_that_flaps_alone_for_longer() {
     let (mut preference, view) = (Preference::default(), &mut view([0, 0, 9]));
     for (term, seconds) in (2..).zip([15, 30, 120, 480, 1_920, 1_920]) {
         view.leads_in = Some(term);
-        let told = preference.transfers(view.now_ms);
+        let reported = preference.transfers(view.now_ms);
         preference = Preference::default();
-        preference.learn(&told, view.now_ms);
+        preference.learn(&reported, view.now_ms);
         assert_eq!(run(&mut preference, view, 3_600), (Decision::Transfer(C), seconds));
     }
     view.now_ms += MEMORY_MS;

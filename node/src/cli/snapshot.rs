@@ -31,7 +31,7 @@ pub(super) enum SnapshotCommand {
     Save {
         /// The file to write, or - for standard output.
         file: PathBuf,
-        /// Has no effect, like the next one. Scripts give both to all snapshot commands.
+        /// Has no effect. Scripts pass it to all snapshot commands.
         #[arg(short, long, hide = true)]
         write_out: Option<SnapshotFormat>,
         /// Has no effect.
@@ -115,7 +115,7 @@ pub(super) struct RestoreArgs {
     /// backup-target plugin.
     #[arg(long, value_name = "URL")]
     restore_from: Vec<PathBuf>,
-    /// An older name of --restore-from. The other flags may leave out their `restore-` too.
+    /// An older name of --restore-from. The other flags also work without their `restore-` prefix.
     #[arg(long, value_name = "URL")]
     from: Vec<PathBuf>,
     /// Point-in-time restore from backups: the store at revision N. Changes that create no revision, such as new users
@@ -131,7 +131,7 @@ pub(super) struct RestoreArgs {
     /// The age secret key, for encrypted backups.
     #[arg(long = "restore-identity", alias = "identity", value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// Restore the data alone, without the plugins and the quota.
+    /// Restore only the data, without the plugins and the quota.
     #[arg(long = "restore-without-policy", aliases = ["without-policy", "no-policy", "skip-policy"])]
     without_policy: bool,
     /// Make clients notice the restore: their watches end, and they list again. The revision rises above those of all
@@ -150,13 +150,13 @@ pub(super) struct RestoreArgs {
     /// The name and peer URLs of every member (default: default=http://localhost:2380).
     #[arg(long, value_name = "LIST")]
     initial_cluster: Option<OsString>,
-    /// Tells apart clusters with the same members (default: etcd-cluster).
+    /// Distinguishes clusters with the same members (default: etcd-cluster).
     #[arg(long, value_name = "TOKEN")]
     initial_cluster_token: Option<OsString>,
     /// This member's peer URLs (default: http://localhost:2380).
     #[arg(long, value_name = "LIST")]
     initial_advertise_peer_urls: Option<OsString>,
-    /// Skip N revisions, so that no client takes an old revision for a new one. Needs --mark-compacted.
+    /// Skip N revisions, so that no revision is used a second time. Needs --mark-compacted.
     #[arg(long, value_name = "N")]
     bump_revision: Option<OsString>,
     /// Mark all revisions before the bump as compacted. Needs --bump-revision.
@@ -175,7 +175,7 @@ pub(super) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    /// Advice keeps to the older names only for a user of those.
+    /// Returns the flag names for advice. The older, short names are used only if the user has used them.
     fn flag_style(&self) -> FlagStyle {
         if self.restore_from.is_empty() { FlagStyle::Short } else { FlagStyle::Restore }
     }
@@ -249,7 +249,9 @@ pub(super) fn execute(command: SnapshotCommand) -> Result<()> {
 
 /// Says which policy a file holds. That goes to standard error, so that standard output stays as etcdutl's.
 fn say_policy(policy: &PolicyReport, format: SnapshotFormat) {
-    if let Some(summary) = policy.summary().filter(|_| format != SnapshotFormat::Json) {
+    if format != SnapshotFormat::Json
+        && let Some(summary) = policy.summary()
+    {
         super::say(&summary);
     }
 }
@@ -257,7 +259,7 @@ fn say_policy(policy: &PolicyReport, format: SnapshotFormat) {
 fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
     let RestoreArgs { plugin, work_dir, .. } = arguments;
     let (config, options) = parse_server_flags(arguments.server_flags()?)?;
-    let from = config.restore.as_ref().context("no snapshot is named")?;
+    let from = config.restore.as_ref().context("no snapshot was given: name a FILE, or give --restore-from URL")?;
     // The restore is a server's code, and would print lines of its log.
     kuorum_base::logging::set_level(kuorum_base::logging::Level::Warn);
     let restored = if restore_input::is_plugin(&from.file) {
@@ -268,11 +270,15 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
         local_target::refuse_flags(&from.file, plugin)?;
         restore::into_new_dir(&config, &options, from, arguments.flag_style())?
     };
-    restored.report().iter().for_each(|line| super::say(line));
+
+    for line in &restored.report() {
+        super::say(line);
+    }
     if options.has_automatic_bump && from.file.is_file() && !restore_input::is_plugin(&from.file) {
         super::say(
-            "A snapshot tells nothing of later recoveries. If there was one, its revisions will be used again: \
-             instead, start the members with --restore-from and their --backup-to, or give a higher --bump-revision",
+            "If the cluster was restored or forced after this snapshot was saved, this restore may reuse its \
+             revisions. In that case, give a higher --bump-revision, or start the members with --restore-from and \
+             their --backup-to",
         );
     }
     Ok(restored)
@@ -304,12 +310,14 @@ fn restore_from_plugin(
 }
 
 fn parse_server_flags(flags: Vec<OsString>) -> Result<(Config, Options)> {
-    /// It decides whether the store may have value files. As with etcdutl, no other variable counts.
+    /// This variable decides whether the store may have value files. As with etcdutl, no other variable counts.
     const LEVEL_VARIABLE: &str = "ETCD_MAX_FEATURE_LEVEL";
     let level_max = std::env::var(LEVEL_VARIABLE).into_iter().map(|level| (LEVEL_VARIABLE.to_owned(), level));
     match kuorum_config::parse_with_options(flags.into_iter(), level_max) {
         Ok((Command::Serve(config, _), options)) => Ok((*config, options)),
-        Ok((Command::PrintVersion | Command::PrintHelp(_), _)) => bail!("no snapshot is named"),
+        Ok((Command::PrintVersion | Command::PrintHelp(_), _)) => {
+            bail!("no snapshot was given: name a FILE, or give --restore-from URL")
+        }
         Err(error) => bail!("{error}"),
     }
 }

@@ -142,7 +142,7 @@ async fn a_corrupt_block_costs_only_its_own_versions() {
     flip(&member.data_dir().join("member/wal"), b"unreadable entry");
     let printed = salvage(&member);
     assert!(
-        printed.out.contains("All that it lost is listed") && printed.out.contains("WAL is incomplete"),
+        printed.out.contains("All lost versions are listed") && printed.out.contains("WAL is incomplete"),
         "{printed:?}"
     );
     expected.retain(|key, _| !printed.out.contains(&format!("key {} at", String::from_utf8_lossy(key))));

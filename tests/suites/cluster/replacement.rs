@@ -171,7 +171,7 @@ async fn a_dead_member_is_replaced_over_several_runs() {
         assert_eq!(run.ended().json()["new"]["name"], "m");
     }
     let again = Run::begin(asked, "n3", &new, DONE_WITHIN).ended();
-    assert!(again.json()["changed"] == false && again.err.contains("'n3' is no member"), "{again:?}");
+    assert!(again.json()["changed"] == false && again.err.contains("'n3' is not a member"), "{again:?}");
     Run::begin(asked, "n2", asked, DONE_WITHIN).fails_with("is a voter already");
     assert_eq!(names(asked).await, ["m", "n1", "n2"]);
 }

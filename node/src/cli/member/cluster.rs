@@ -27,7 +27,8 @@ use super::plan::View;
 
 /// Longer than a member's default request timeout of 7 s, so that the member can say what is wrong.
 const CALL_TIMEOUT: Duration = Duration::from_secs(12);
-/// How long a learner may take to tell its status. It is below [`CONNECT_TIMEOUT`], which also covers a TLS handshake.
+/// How long a learner may take to report its status. It is below [`CONNECT_TIMEOUT`], which also covers a TLS
+/// handshake.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a voter that has fallen silent is asked again. It may just be reconnecting.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
@@ -88,10 +89,13 @@ impl Cluster {
         Ok(Self { members, advertised: Vec::new(), silent: BTreeSet::new(), voter, has_failed: false })
     }
 
+    /// Fetches the members, the leader, and who responds. Connects to another voter first if the last call failed.
     pub(super) async fn view(&mut self) -> Result<View, CallError> {
         if self.has_failed {
             self.voter = self.find(&[], |_| true).await?;
         }
+
+        // The flag stays set if a call below fails.
         self.has_failed = true;
         let mut view = self.voter.view().await?;
         if view.silent_voters().any(|voter| !self.silent.contains(&voter.id)) {
@@ -139,6 +143,7 @@ impl Cluster {
         LearnerStatus::Unreachable
     }
 
+    /// Asks the learner at `url` for its applied index. Returns `None` if the call fails, or another member answers.
     async fn applied_index(&mut self, url: &str, id: u64) -> Option<u64> {
         let channel = MemberConnection::connect(&self.members, url).await.ok()?.channel;
         // A learner logs nobody in. It accepts the tokens that voters have issued since it started.
@@ -182,6 +187,7 @@ impl Candidate for Voter {
 }
 
 impl Voter {
+    /// Connects to all `urls` in a race, and returns the first voter that `is_wanted` accepts.
     async fn first(
         members: &ClusterEndpoints,
         urls: &[String],
@@ -190,9 +196,12 @@ impl Voter {
         let is_refused = Cell::new(false);
         let attempt = async |url: &str| {
             let opened = Self::open(members, url).await;
-            Some(opened.inspect_err(|error| is_refused.set(is_refused.get() || error.is_refused))?)
-                .filter(&is_wanted)
-                .ok_or_else(|| anyhow::anyhow!("{url} belongs to another member"))
+            if opened.as_ref().is_err_and(|error| error.is_refused) {
+                is_refused.set(true);
+            }
+            let voter = opened?;
+            anyhow::ensure!(is_wanted(&voter), "{url} belongs to another member or cluster than expected");
+            Ok(voter)
         };
         race(urls, attempt).await.first().map_err(|error| CallError { is_refused: is_refused.get(), ..error.into() })
     }

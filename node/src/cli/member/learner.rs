@@ -1,4 +1,4 @@
-//! Finds out what a learner lacks before it may vote, and shows that as progress.
+//! Finds out why a learner may not vote yet, and shows that as progress.
 
 use std::fmt;
 use std::mem::{Discriminant, discriminant};
@@ -41,7 +41,7 @@ impl fmt::Display for NotReadyReason {
             Self::Start => write!(f, "has not started, or is not reachable at its peer URL: see its log"),
             Self::Response => write!(f, "has started, but does not respond at its peer URL"),
             Self::Data(_) => write!(f, "is catching up"),
-            Self::Entries(entries) => write!(f, "is {entries} entries behind"),
+            Self::Entries(entries) => write!(f, "is {entries} Raft entries behind the leader"),
             Self::Plugin(plugin) => write!(f, "is preparing the plugin {plugin}"),
             Self::Preparation { plugin, failure } => write!(f, "can't prepare the plugin {plugin} ({failure})"),
         }
@@ -75,7 +75,8 @@ pub(super) async fn not_ready(
     Ok(cluster.voter.call(list).await?.plugins.iter().find_map(|plugin| unprepared(plugin, learner.id)))
 }
 
-/// `None` too if the leader does not tell. Only the display depends on it.
+/// Returns the progress of the Raft snapshot that the learner receives. Returns `None` if there is none, or if the
+/// leader does not report it. Only the display depends on it.
 async fn transfer_to(cluster: &mut Cluster, learner: &Member) -> Option<CopyProgress> {
     let status = async |service: AuthChannel| {
         MonitorClient::new(service).status(ClusterStatusRequest { skips_listing: true, ..Default::default() }).await
@@ -84,6 +85,7 @@ async fn transfer_to(cluster: &mut Cluster, learner: &Member) -> Option<CopyProg
     reports.flat_map(|report| report.copies).find(|copy| copy.receiver == learner.id)
 }
 
+/// Returns why the learner is not ready for this plugin. `None` if it has prepared the plugin, or that is not enforced.
 fn unprepared(plugin: &Plugin, learner: u64) -> Option<NotReadyReason> {
     let enforced = plugin.current.as_ref().filter(|revision| revision.mode() == PluginMode::Enforce)?;
     match enforced.acks.iter().find(|ack| ack.member_id == learner) {
@@ -127,7 +129,7 @@ impl WaitProgress {
         }
     }
 
-    /// Clears the bar, to make room for a line.
+    /// Clears the bar, so that a line can be printed.
     pub(super) fn clear(&mut self) {
         self.bytes = None;
     }

@@ -99,7 +99,7 @@ impl Plan {
         match resume::check(named, &view.roster(), unix_seconds) {
             Ok(()) => Ok(plan),
             Err(Mistake::OldIsLearner(old)) => bail!(
-                "{} is a learner, and has no vote to hand over: remove it with `{}`, and add another with \
+                "{} is a learner, and this command replaces only voters: remove it with `{}`, and add another with \
                  `etcdctl member add --learner`",
                 label(view.planned(old)),
                 Command::MemberRemove { id: old.0 }
@@ -119,7 +119,7 @@ impl Plan {
 
     pub(super) fn next<'a>(&mut self, view: &'a View) -> Result<Step<'a>> {
         if let Some(id) = self.new_id.take_if(|id| view.member(*id).is_none()) {
-            bail!("somebody has removed the new member {id:x}");
+            bail!("the new member {id:x} was removed while this command ran");
         }
         self.new_id = self.find_new(view)?.map(|new| new.id);
         self.worded(self.handover(view).next(&view.roster()), view)
@@ -139,6 +139,7 @@ impl Plan {
         Replacement::handover(old.map(|old| MemberId(old.id)), self.new_id.map(MemberId), address)
     }
 
+    /// Converts the planner's step into one with members of `view`, or its refusal into an error for the operator.
     fn worded<'a>(&self, step: Result<replacement::Step, ReplaceWaitReason>, view: &'a View) -> Result<Step<'a>> {
         Ok(match step.map_err(|wait_reason| self.refusal(wait_reason, view))? {
             replacement::Step::Add(_) => Step::Add,
@@ -156,16 +157,18 @@ impl Plan {
                 anyhow!("{} still runs at {}: stop it first, or choose another peer URL", named(old), self.new.peer_url)
             }
             ReplaceWaitReason::TooFewVoters => anyhow!(
-                "another voter would put the quorum at risk, with no response from {}: start or replace that first",
+                "adding a voter would put the quorum at risk: there is no response from {}. Start or replace the \
+                 members that are down first",
                 labels(view.silent_voters())
             ),
             ReplaceWaitReason::QuorumNeeds(old) => anyhow!(
-                "removing {} would cost the quorum, with no response from {}: start that first",
+                "removing {} would cost the quorum: there is no response from {}. Start the members that are down \
+                 first",
                 named(old),
                 labels(view.silent_voters().filter(|voter| voter.id != old.0))
             ),
             ReplaceWaitReason::NewVoterDown(new) => anyhow!(
-                "{} stays, because the new voter {} does not respond",
+                "{} was not removed, because the new voter {} does not respond: check that the new member runs",
                 labels(self.old_in(view).into_iter()),
                 named(new)
             ),
@@ -207,6 +210,7 @@ impl Plan {
     }
 }
 
+/// Finds the member to replace by its name or id. Returns `None` if it is gone, and fails if the name is ambiguous.
 fn find_old<'a>(typed: &str, new: &NewMember, view: &'a View) -> Result<Option<&'a Member>> {
     let id = u64::from_str_radix(typed, 16).ok();
     let mut found: Vec<&Member> =
@@ -217,7 +221,7 @@ fn find_old<'a>(typed: &str, new: &NewMember, view: &'a View) -> Result<Option<&
         let is_namesake = member.name == typed && typed == new.name && new.is_url_of(member);
         !is_namesake || (is_alone && resume::is_old_namesake(MemberId(member.id), &view.roster()))
     });
-    ensure!(found.len() <= 1, "several members have that name: give the ID of one of {}", labels(found.into_iter()));
+    ensure!(found.len() <= 1, "several members match OLD: give the ID of one of {}", labels(found.into_iter()));
     Ok(found.pop())
 }
 
@@ -304,7 +308,7 @@ mod tests {
             ("a b c d*!", "c", "d@d", "does not respond"),
             ("a! b! c d e", "c", "d@d", "is a voter already"),
             ("a! b! c d*", "c", "d@d", "would cost the quorum"),
-            // The --with of an earlier run, a founder in --with, and a typo before the removal.
+            // The --with of an earlier run, an initial member in --with, and a typo before the removal.
             ("a b d*", "a", "d@d", "is a voter already"),
             ("a b c d", "c", "d@d", "is a voter already"),
             ("a b c d*", "cc", "d@d", "no member has"),

@@ -25,7 +25,7 @@ use super::learner::{self, NotReadyReason, WaitProgress};
 use super::new_member::NewMember;
 use super::plan::{Plan, Step, View, label, labels};
 
-/// The pause between steps. It also lets the members apply a change: none takes over leadership before that.
+/// The pause between steps. It also lets the members apply a change: none accepts leadership before that.
 const STEP_PAUSE: Duration = Duration::from_millis(250);
 /// How long calls may fail in a row. It covers an election, and the 5 s for which members must have been connected.
 const FAILING_TIME_MAX: Duration = Duration::from_secs(30);
@@ -38,10 +38,11 @@ pub(in crate::cli) struct ReplaceArgs {
     /// The voter to replace: its name, or its ID in hex.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     old: String,
-    /// The new member, such as d=http://10.0.0.4:2380. It may have OLD's name, and OLD's peer URL if OLD is down.
+    /// The new member, such as d=http://10.0.0.4:2380. It may reuse OLD's name. If OLD is down, it may reuse OLD's
+    /// peer URL too.
     #[arg(long, value_name = "NAME=PEER_URL", value_parser = NewMember::parse)]
     with: NewMember,
-    /// The new member's data directory, for the command that starts it.
+    /// The new member's data directory, for the start command that is printed.
     #[arg(long, value_name = "DIR", value_parser = NonEmptyStringValueParser::new())]
     data_dir: Option<String>,
     /// The output format. JSON has one line with the new member's flags, and one with the result.
@@ -55,7 +56,8 @@ pub(super) fn execute(ReplaceArgs { old, with, data_dir, output, cluster }: Repl
     let members @ ClusterEndpoints { timeout, .. } = cluster.resolve()?;
     kuorum_client::block_on(async {
         let mut cluster = Cluster::open(members).await.map_err(|error| {
-            anyhow!("{error}{}", if error.is_refused { "; name a member that stays in --endpoints" } else { "" })
+            let advice = if error.is_refused { "; set --endpoints to a running member other than OLD" } else { "" };
+            anyhow!("{error}{advice}")
         })?;
         let view = cluster.view().await?;
         let plan = Plan::new(&old, with.in_place_among(&view.members), &view, unix_ms() / 1_000)?;
@@ -97,6 +99,8 @@ struct Replacement {
 }
 
 impl Replacement {
+    /// Takes steps until the replacement is done. A failed call is retried for [`FAILING_TIME_MAX`], unless it is
+    /// final.
     async fn run(&mut self, first: View) -> Result<()> {
         self.announce(&first)?;
         let mut first = Some(first);
@@ -118,9 +122,10 @@ impl Replacement {
                 Err(_) if failing.is_some() => {}
                 Err(error) => {
                     failing = Some(Stopwatch::start());
-                    match error.to_string().ends_with("unhealthy cluster") {
-                        true => self.say("waiting: the voters must have been connected for five seconds"),
-                        false => self.say(&format!("trying again: {error}")),
+                    if error.to_string().ends_with("unhealthy cluster") {
+                        self.say("waiting: the voters must have been connected for five seconds");
+                    } else {
+                        self.say(&format!("trying again: {error}"));
                     }
                 }
             }
@@ -128,18 +133,19 @@ impl Replacement {
         }
     }
 
-    /// Says so if the run starts in the middle. The arguments may then be a mistake, which only the user can tell.
+    /// Warns if the run starts in the middle. The arguments may then be a mistake, which only the user can judge.
     fn announce(&mut self, view: &View) -> Result<()> {
         let typed = self.typed.clone();
         let members = labels(view.members.iter());
         match (self.plan.next(view)?, self.plan.old.is_some()) {
             (Step::Done(new), _) if new.name == typed => self.say(&format!(
-                "warning: {} runs at that peer URL, and is taken for the new member. To replace it, stop it first",
+                "warning: {} already runs at the peer URL in --with, so it is assumed to be the new member. To replace \
+                 it, stop it first",
                 label(new)
             )),
             (_, false) => self.say(&format!(
-                "warning: '{typed}' is no member, and is taken for removed already. Check for a typo: the members are \
-                 {members}"
+                "warning: '{typed}' is not a member, so it is assumed to be removed already. Check for a typo: the \
+                 members are {members}"
             )),
             (Step::Remove(_), true) if self.plan.new_id.is_some() => {
                 self.say(&format!("{} is a voter already", self.plan.new.name));
@@ -182,7 +188,7 @@ impl Replacement {
         let added = match added.await {
             // If the view has no learner, the next one shows whose it is.
             Err(error) if error.text.contains("too many learner") && view.learners().next().is_some() => bail!(
-                "--max-learners allows no learner beside {}: promote or remove that first",
+                "--max-learners does not allow another learner: first promote or remove {}",
                 labels(view.learners())
             ),
             added => added?,
@@ -196,9 +202,10 @@ impl Replacement {
         Ok(())
     }
 
+    /// Shows why the learner is not ready yet. Fails once --timeout has passed.
     fn wait(&mut self, not_ready: &NotReadyReason) -> Result<()> {
         if self.started.elapsed() >= self.timeout {
-            bail!("--timeout has passed after {} s: {} {not_ready}", self.timeout.as_secs(), self.plan.new.name);
+            bail!("timed out after {} s (--timeout): {} {not_ready}", self.timeout.as_secs(), self.plan.new.name);
         }
         self.progress.show(&self.plan.new.name, not_ready);
         Ok(())
@@ -218,18 +225,20 @@ impl Replacement {
         Ok(())
     }
 
-    /// Breaks if the removal was the last step.
+    /// Removes the old member, or first transfers leadership away from it. Breaks if the removal was the last step.
     async fn remove(&mut self, old: &Member, view: &View) -> Result<ControlFlow<()>> {
         let new = self.plan.new_id.and_then(|id| view.member(id)).filter(|new| !new.is_learner);
         // The new member is the last choice. Writes wait during a transfer until the target has the whole log.
         let targets = view.voters().filter(|voter| voter.id != old.id && view.responds(voter));
         let target = targets.min_by_key(|voter| Some(voter.id) == self.plan.new_id);
-        if let Some(target) = target.filter(|_| view.leader == old.id)
+        if view.leader == old.id
+            && let Some(target) = target
             && self.cluster.move_leader(old, target.id).await?
         {
             self.say(&format!("moved leadership to {}", label(target)));
             return Ok(ControlFlow::Continue(()));
         }
+
         self.cluster.avoid(old.id).await;
         let request = MemberRemoveRequest { id: old.id };
         let removed = self.cluster.voter.call(async |service| ClusterClient::new(service).member_remove(request).await);
@@ -247,6 +256,7 @@ impl Replacement {
         Ok(ControlFlow::Break(()))
     }
 
+    /// Prints the command that starts the new member, and the same settings as environment variables.
     fn print_start(&mut self, learner: &Member, view: &View) {
         let mut flags = self.plan.new.flags(learner, &view.members);
         flags.extend(self.data_dir.iter().map(|dir| format!("--data-dir={dir}")));
@@ -277,12 +287,17 @@ impl Replacement {
             self.say(&format!("add --data-dir=DIR, or the data goes to {name}.etcd in the working directory"));
         }
         self.say("for kuorum.service, put these lines into /etc/default/kuorum instead:");
-        variables.iter().for_each(|line| self.say(line));
+        for line in &variables {
+            self.say(line);
+        }
     }
 
+    /// Prints the result, after warnings about an even number of voters, silent voters and active alarms.
     async fn finish(&mut self, new: &Member, view: &View) {
         if view.has_even_voters() {
-            self.say("warning: the number of voters is even, which tolerates no more failures than one voter less");
+            self.say(
+                "warning: the number of voters is even. An odd number with one voter fewer tolerates as many failures",
+            );
         }
         if view.silent_voters().next().is_some() {
             self.say(&format!("warning: no response from {}", labels(view.silent_voters())));
@@ -312,21 +327,23 @@ impl Replacement {
         });
         let summary = match (&self.plan.old, self.has_changed) {
             (Some(old), _) => format!("Replaced {} with {}", label(old), label(new)),
-            (None, true) => format!("{} votes now, and this run removed no member", label(new)),
+            (None, true) => format!("{} is now a voter, and this run removed no member", label(new)),
             (None, false) => format!("Nothing left to do: {} is a voter already", label(new)),
         };
         output::json_or_line(self.format, &result, &format!("{summary}. The voters are {}.", labels(view.voters())));
     }
 
-    /// Adds how to go on, if the replacement has begun.
+    /// Adds advice on how to continue to an error, if the replacement has begun.
     fn with_advice(&self, error: &anyhow::Error) -> anyhow::Error {
         let text = kuorum_base::logging::escaped(&format!("{error:#}")).into_owned();
         match self.learner_id {
             Some(id) => anyhow!(
-                "{text}. Run the command again to go on, or remove the learner with `{}`",
+                "{text}. Run the command again to continue, or remove the learner with `{}`",
                 Command::MemberRemove { id }
             ),
-            None if self.has_changed || self.plan.new_id.is_some() => anyhow!("{text}. Run the command again to go on"),
+            None if self.has_changed || self.plan.new_id.is_some() => {
+                anyhow!("{text}. Run the command again to continue")
+            }
             None => anyhow!("{text}"),
         }
     }

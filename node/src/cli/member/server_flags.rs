@@ -15,18 +15,19 @@ use crate::cli::server_flag_hint;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct ServerFlags {
-    /// The flags that the member is started with. ETCD_* variables and --config-file work as for the server (default,
-    /// in a container: the flags of its member).
+    /// The flags that the member is started with. ETCD_* variables and --config-file work as for the server. In a
+    /// container, the default is the flags of the member that runs there.
     #[arg(value_name = "SERVER_FLAGS")]
     flags: Vec<OsString>,
 }
 
 impl ServerFlags {
+    /// Returns true if no flags were given, and those of the member that runs as process 1 are used.
     pub(super) fn are_of_first_process(&self) -> bool {
         self.flags.is_empty() && flags_of_first_process().is_some()
     }
 
-    /// `None` if the flags ask for help or for the version.
+    /// Parses the flags as the server does. Returns `None` if they ask for help or for the version.
     pub(super) fn parse(
         self,
         environment: impl Iterator<Item = (String, String)>,
@@ -43,7 +44,7 @@ impl ServerFlags {
     }
 }
 
-/// `None` unless process 1 is this binary, and was started with flags and not with a command.
+/// Returns the arguments of process 1. Returns `None` unless that is this binary, and was started as a member.
 fn flags_of_first_process() -> Option<Vec<OsString>> {
     if fs::read_link("/proc/1/exe").ok()? != fs::read_link("/proc/self/exe").ok()? {
         return None;

@@ -18,7 +18,7 @@ use kuorum_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kuorum_snapshot::sha256::Sha256;
 
 const HASH_BYTES: usize = 32;
-const UNWRITABLE: &str = "the file can't be written";
+const UNWRITABLE: &str = "the snapshot can't be written";
 /// A longer wait for the first bytes is explained.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
@@ -31,7 +31,7 @@ pub(super) fn save(members: &ClusterEndpoints, file: &Path) -> Result<String> {
     Ok(format!("Snapshot saved at {}\nServer version {version}\n", file.display()))
 }
 
-/// The way out of a container that has neither a shell nor tar.
+/// Writes the snapshot to standard output. That gets it out of a container that has no shell and no tar.
 fn save_to_stdout(members: &ClusterEndpoints) -> Result<()> {
     if io::stdout().is_terminal() {
         bail!("standard output is a terminal: redirect it to a file, and leave -t out of kubectl exec");
@@ -52,7 +52,10 @@ pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) 
     let unwritable = || format!("{} can't be written", part.display());
     let out = out.with_context(unwritable)?;
     if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) {
-        bail!("{}: another save writes there", part.display());
+        bail!(
+            "{} is locked by another process that saves a snapshot: wait for it, or name another file",
+            part.display()
+        );
     }
     // Holds the lock until the file is renamed.
     let _locked = out.try_clone().with_context(unwritable)?;
@@ -75,11 +78,13 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
     let endpoint = &connection.endpoint;
     let refused = |status| connection.error_of(&status);
     let mut messages = client.snapshot(SnapshotRequest {}).await.map_err(refused)?.into_inner();
-    let (mut hash, mut write_behind) = (Sha256::default(), WriteBehind::default());
+
+    let mut hash = Sha256::default();
+    let mut write_behind = WriteBehind::default();
     // A pipe has no disk to fill or to sync.
     let is_file = out.metadata().context(UNWRITABLE)?.is_file();
     let mut version = String::new();
-    let mut ended = false;
+    let mut has_valid_hash = false;
     let mut progress = None;
     let mut first = tokio::time::timeout(SILENCE_MAX, messages.message()).await.ok();
     if first.is_none() {
@@ -100,12 +105,12 @@ async fn receive(members: &ClusterEndpoints, mut out: File) -> Result<String> {
         progress.get_or_insert_with(|| Progress::new("saving", total)).add(bytes);
         version = message.version;
         if message.remaining_bytes == 0 && message.blob.len() == HASH_BYTES {
-            ended = hash.get()[..] == message.blob[..];
+            has_valid_hash = hash.get()[..] == message.blob[..];
         } else {
             hash.update(&message.blob);
         }
     }
-    if !ended {
+    if !has_valid_hash {
         bail!("the snapshot from {endpoint} does not match the hash at its end: try again");
     }
     if is_file {
@@ -121,8 +126,8 @@ pub(super) fn check_fits(out: &File, bytes: u64) -> Result<()> {
         let needed_mib = bytes.div_ceil(1 << 20);
         let free_mib = free_bytes >> 20;
         bail!(
-            "the file takes {needed_mib} MiB, since it is not compressed, and {free_mib} are free: save it on another \
-             disk"
+            "the uncompressed snapshot needs {needed_mib} MiB of disk space, and {free_mib} MiB are free: save it on \
+             another disk"
         );
     }
     Ok(())

@@ -20,7 +20,8 @@ use parking_lot::Mutex;
 
 use crate::block::{Block, UNKNOWN_REVISION};
 use crate::spool::Spool;
-use crate::tail::{AgeMeter, TailHandle};
+use crate::tail::AgeMeter;
+use crate::tail_handle::TailHandle;
 
 /// How often the thread polls the tap.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -7,7 +7,6 @@ use kuorum_base::clock::throttle;
 use kuorum_base::copy::{CopyKind, RunningCopy};
 use kuorum_snapshot::sha256::Sha256;
 
-use crate::encrypted;
 use crate::marker::MarkerId;
 use crate::stream::DownloadReader;
 use crate::target::{ListedObject, Target};
@@ -157,7 +156,7 @@ impl<'a> ContentCheck<'a> {
     /// object is compared with the hash in its format, if there is one.
     pub(crate) fn new(object: &'a ListedObject, mut recorded: Option<String>) -> Self {
         if recorded.is_none() && object.is_encrypted() {
-            recorded = encrypted::hash_in(&object.meta.format).map(str::to_owned);
+            recorded = crate::format::hash_in(&object.meta.format).map(str::to_owned);
         }
         Self { object, recorded, hash: TrailingHash::default(), head: Vec::new(), bytes: 0 }
     }

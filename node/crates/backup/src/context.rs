@@ -10,9 +10,10 @@ use kuorum_wal::Index;
 use parking_lot::Mutex;
 
 use crate::environment::Environment;
+use crate::history::origin::lower_half;
 use crate::spool::Spool;
 use crate::status::BackupHandle;
-use crate::survey::{InitialMembers, lower_half};
+use crate::survey::InitialMembers;
 
 /// The member's identity, and its flags.
 pub struct BackupSettings {

@@ -6,7 +6,6 @@ use kuorum_config::age::Recipient;
 use kuorum_snapshot::encryption::{Encryptor, FileKey, Plaintext};
 use kuorum_snapshot::sha256::Sha256;
 
-pub(crate) use crate::format::{Keys, hash_in, hash_part};
 use crate::target::{TargetError, Upload, UploadReceipt};
 
 /// An upload that encrypts what is written to it.

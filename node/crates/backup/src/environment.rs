@@ -14,13 +14,13 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::revision::Revision;
 
-pub use crate::cluster_view::{Peer, RaftView};
+use crate::cluster_view::{Peer, RaftView};
 use crate::increment::MemberHash;
 use crate::selection::{ChosenTarget, TargetChoice, TargetLabel};
 use crate::target::{ListedObject, Target};
 use crate::verification::VerifyOutput;
 use crate::writer::BackupError;
-pub use crate::writer::snapshot::Snapshot;
+use crate::writer::snapshot::Snapshot;
 
 pub trait Clock: Send + Sync {
     /// Returns the monotonic time since the process started.

@@ -25,7 +25,8 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use crate::content_check::{Corruption, TrailingHash};
 use crate::decision::reading::{RestoreRequest, Unreadable};
 use crate::directory::DirectoryTarget;
-use crate::restore::{complete_backups, inventory_in, route_in, total_bytes, warn_of_others};
+use crate::history::listing::{complete_backups, total_bytes};
+use crate::restore::{inventory_in, route_in, warn_of_others};
 use crate::stream::{DownloadReader, UploadWriter};
 use crate::target::{self, ListedObject, ObjectMeta, Target, TargetError};
 

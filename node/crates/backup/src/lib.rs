@@ -85,14 +85,15 @@ use std::sync::Arc;
 
 pub use context::BackupSettings;
 pub use copy::{CopiedBackup, Copier, CopyLocation, CopyReport, CopySettings, NewestCopy, OnCall};
-pub use decision::moving::Move;
-pub use decision::reading::{FlagStyle, NoRoute, RestorePoint, RestoreRequest, Route};
+pub use decision::reading::{FlagStyle, NoRoute, RestoreRequest, Route};
 pub use fetch::fetch;
 pub use gap::BackupGap;
 pub use history::Branches;
 pub use history::lineage::{Segment, describe_cluster};
+pub use history::moves::Move;
 #[cfg(any(test, feature = "fuzz"))]
 pub use increment::fuzz;
+pub use inventory::tails::RestorableTail;
 pub use inventory::{Inventory, InventoryItem, highest_revision};
 use kuorum_base::warn;
 pub use kuorum_policy::backup_id::BackupId;
@@ -108,12 +109,13 @@ pub use plugin_target::PluginTarget;
 pub use reader::{BackupPlace, BackupReader};
 pub use replay::HashTiming;
 pub use restore::{inventory, inventory_in, inventory_of, open_one, route_in, warn_of_others};
+pub use restore_point::RestorePoint;
 pub use scrub::{check, check_hashes, check_unread};
 pub use selection::BackupTargets;
 pub use state::{ForcePoint, LaterWrites};
 pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
 pub use survey::{BackupSurvey, InitialMembers, OwnBackups, Wanted, list_dir, survey, survey_dir};
-pub use tail::{RestorableTail, TailHandle, TailStatus};
+pub use tail_handle::{TailHandle, TailStatus};
 pub use target::{ListedObject, Target, TargetError};
 pub use verification::{CHILD_FLAG, prepare_child};
 pub use writer::BackupError;
@@ -246,7 +248,7 @@ impl BackupThreads {
 fn is_own_id(id: &str) -> bool {
     BackupId::parse(id).is_some()
         || marker::MarkerId::parse(id).is_some()
-        || tail::segments::SegmentId::parse(id).is_some()
+        || history::segments::SegmentId::parse(id).is_some()
 }
 
 /// Treats the removal of a missing file as a success.

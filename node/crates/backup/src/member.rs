@@ -22,9 +22,10 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{CurrentStore, Store};
 use kuorum_wal::Index;
 
+use crate::cluster_view::{Peer, RaftView};
 use crate::collector::Collector;
 use crate::context::BackupSettings;
-use crate::environment::{ChainToVerify, Environment, Peer, RaftView, Snapshot};
+use crate::environment::{ChainToVerify, Environment};
 use crate::fetch::{self, CopyForm};
 use crate::increment::MemberHash;
 use crate::selection::{BackupTargets, ChosenTarget, TargetChoice, TargetLabel};
@@ -32,6 +33,7 @@ use crate::status::BackupHandle;
 use crate::target::Target;
 use crate::verification::{self, VerifyOutput, WORK_DIR, remove_work_dir};
 use crate::writer::BackupError;
+use crate::writer::snapshot::Snapshot;
 
 /// How long a backup waits for a read index, or for a change of the catalog.
 const RAFT_TIMEOUT: Duration = Duration::from_secs(2);

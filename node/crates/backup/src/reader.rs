@@ -15,12 +15,13 @@ use kuorum_snapshot::fault::Fault;
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::decision::reading::{NoRoute, Reading, RestorePoint, RestoreRequest, Route, Unreadable};
+use crate::decision::reading::{NoRoute, Reading, RestoreRequest, Route, Unreadable};
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
 use crate::inventory::Inventory;
 use crate::replay::{BackupFiles, HashTiming};
 use crate::restore::{self, warn_of_others};
+use crate::restore_point::RestorePoint;
 use crate::survey::InitialMembers;
 use crate::target::{ListedObject, Target, TargetError};
 

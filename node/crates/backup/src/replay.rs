@@ -22,11 +22,12 @@ use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 
 use crate::block::{Block, UNKNOWN_REVISION};
-use crate::decision::reading::{RestorePoint, Route, Seam, TimeCut};
+use crate::decision::reading::{Route, Seam, TimeCut};
 use crate::directory::DirectoryTarget;
 use crate::encrypted::PlaintextReader;
 use crate::history::listing::total_bytes;
 use crate::increment::{IncrementReader, MemberHash};
+use crate::restore_point::RestorePoint;
 
 /// The most files that are held open, and the part of the process's limit that they may take.
 const HELD_FILES_MAX: u64 = 2_048;

@@ -9,12 +9,13 @@ use kuorum_snapshot::encryption::DecryptionKeys;
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::{ExistingBackup, chain};
 
-use crate::decision::reading::{FlagStyle, NoRoute, Reading, RestorePoint, RestoreRequest, Route};
+use crate::decision::reading::{FlagStyle, NoRoute, Reading, RestoreRequest, Route};
 use crate::directory::DirectoryTarget;
-pub(crate) use crate::history::listing::{complete_backups, newest_chain, revoke_verification, total_bytes};
+use crate::history::listing::complete_backups;
 use crate::inventory::Inventory;
 use crate::plugin_target::folders;
 use crate::replay::BackupFiles;
+use crate::restore_point::RestorePoint;
 use crate::successor;
 use crate::target::{ListedObject, Target, TargetError};
 

@@ -8,7 +8,8 @@ use std::io;
 use kuorum_base::warn;
 use kuorum_wal::{Index, Position, Reader};
 
-use crate::spool::{Spool, SpoolEnd, checksum};
+use crate::block::checksum;
+use crate::spool::{Spool, SpoolEnd};
 use crate::state::BackupState;
 
 /// The number of newest segments that are compared with the WAL. The WAL is scanned from the first of them on.

@@ -53,12 +53,12 @@ use self::verifying::Verifier;
 use crate::BackupRequest;
 use crate::context::Context;
 use crate::history::Branches;
+use crate::history::segments::Segments;
 use crate::local_files::LocalPath;
 use crate::marker::Markers;
 use crate::selection::{ChosenTarget, TargetChoice};
 use crate::state::BackupState;
 use crate::status::Consent;
-use crate::tail::segments::Segments;
 use crate::writer::BackupError;
 
 /// The state of the `backup` thread.
@@ -242,7 +242,7 @@ impl BackupRunner {
             all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();
         self.listing.markers = Markers::of(&self.listing.objects);
         // This member may know of corruption that the listing does not show, if the target refused the marker.
-        crate::restore::revoke_verification(&mut backups, |id| self.is_corrupt(id));
+        crate::history::listing::revoke_verification(&mut backups, |id| self.is_corrupt(id));
 
         if backups != self.listing.backups {
             self.schedule.expire_plans();

@@ -12,10 +12,11 @@ use crate::content_check::find_corruption;
 use crate::decision::reading::Unreadable;
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
+use crate::history::listing::{complete_backups, newest_chain};
 use crate::inventory::Inventory;
 use crate::marker::Markers;
 use crate::replay::BackupFiles;
-use crate::restore::{complete_backups, inventory, inventory_of, newest_chain, unreadable};
+use crate::restore::{inventory, inventory_of, unreadable};
 use crate::target::{ListedObject, Target, find};
 
 /// Reads all backups and tail segments in a directory, and verifies their checksums. Returns the inventory, and a fault

@@ -24,8 +24,7 @@ use kuorum_state::apply::tap::is_plugin_state;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
-pub(crate) use crate::block::checksum;
-use crate::block::{self, Block, UNKNOWN_REVISION};
+use crate::block::{self, Block, UNKNOWN_REVISION, checksum};
 use crate::local_files::LocalPath;
 
 /// The size at which a new segment is started.

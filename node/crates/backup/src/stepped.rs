@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 pub use crate::block::Block;
+pub use crate::cluster_view::{Peer, RaftView};
 use crate::context::{BackupSettings, Context};
 pub use crate::decision::reading::{Reading, Seam, TimeCut, Unreadable};
-pub use crate::environment::{ChainToVerify, Clock, Environment, Peer, RaftView, Snapshot};
+pub use crate::environment::{ChainToVerify, Clock, Environment};
 use crate::increment::IncrementReader;
 pub use crate::increment::MemberHash;
 use crate::local_files::LocalPath;
@@ -27,6 +28,7 @@ use crate::tail::{AgeMeter, Uploader};
 pub use crate::target::{Download, ObjectMeta, TargetError, Upload, UploadReceipt};
 pub use crate::verification::VerifyOutput;
 pub use crate::writer::BackupError;
+pub use crate::writer::snapshot::Snapshot;
 
 /// A member's spool. The environment fills it.
 pub struct SteppedSpool {

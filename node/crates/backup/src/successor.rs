@@ -7,7 +7,7 @@ use std::io::{BufReader, Read as _};
 use kuorum_base::logging::escaped;
 use serde::{Deserialize, Serialize};
 
-use crate::decision::moving::Move;
+use crate::history::moves::Move;
 use crate::stream::DownloadReader;
 use crate::target::Target;
 

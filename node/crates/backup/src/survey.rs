@@ -14,7 +14,7 @@ use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use crate::directory::DirectoryTarget;
-pub(crate) use crate::history::origin::lower_half;
+use crate::history::origin::lower_half;
 use crate::history::{Branch, Branches};
 use crate::stream::DownloadReader;
 use crate::target::{ListedObject, Target, TargetError};

@@ -7,7 +7,7 @@
 //!
 //! A tail segment is a small object with the next blocks of the spool. Its upload needs no listing, and waits for no
 //! other work. Tail segments are not in the catalog, and are never merged: the next increment has the same entries,
-//! and they are then removed. A restore replays the [`segments`] that continue the newest backup.
+//! and they are then removed. A restore replays the [segments](crate::history::segments) that continue the newest backup.
 //!
 //! One member uploads at a time, in its [turn](crate::decision::tail_turn). The `backup` thread reports to the
 //! uploader where the backups end, and checks the tail's [`continuity`].
@@ -18,7 +18,3 @@ mod uploader;
 
 pub(crate) use age::AgeMeter;
 pub(crate) use uploader::Uploader;
-
-pub(crate) use crate::history::segments;
-pub use crate::inventory::tails::RestorableTail;
-pub use crate::tail_handle::{TailHandle, TailStatus};

@@ -14,7 +14,8 @@ use kuorum_snapshot::sha256::Sha256;
 use kuorum_store::storage::StorageError;
 
 use self::snapshot::Snapshot;
-use crate::encrypted::{self, EncryptedUpload, Keys};
+use crate::encrypted::EncryptedUpload;
+use crate::format::Keys;
 use crate::history::names::MemberNames;
 use crate::history::origin::BackupOrigin;
 use crate::increment::{self, IncrementHeader};
@@ -233,7 +234,7 @@ impl<'a> BackupWriter<'a> {
 
         let mut hash = Sha256::default();
         hash.update(&ciphertext);
-        meta.format += &encrypted::hash_part(&kuorum_base::hex(&hash.get()));
+        meta.format += &crate::format::hash_part(&kuorum_base::hex(&hash.get()));
         meta.format += &Keys::of_recipients(self.recipients).suffix();
 
         let upload = self.target.begin(&meta)?;
@@ -242,7 +243,7 @@ impl<'a> BackupWriter<'a> {
 
     /// Writes a marker, which is never encrypted. `text` is JSON, for people.
     pub(crate) fn marker(&mut self, marker: &Marker, text: &str) -> Result<(), BackupError> {
-        let hash_part = marker.sha256.as_deref().map(encrypted::hash_part).unwrap_or_default();
+        let hash_part = marker.sha256.as_deref().map(crate::format::hash_part).unwrap_or_default();
         let successor = marker.successor.map(|end| end.to_string()).unwrap_or_default();
         let mut meta = ObjectMeta {
             id: marker.id.to_string(),

@@ -4,9 +4,8 @@ use kuorum_policy::backup_id::BackupKind;
 use sha2::{Digest as _, Sha256};
 
 use super::*;
-use crate::encrypted;
+use crate::history::segments::tests::segment;
 use crate::restore::tests::{name, object};
-use crate::tail::segments::tests::segment;
 use crate::target::{Download, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -180,7 +179,7 @@ fn a_marker_shows_a_changed_byte_in_an_encrypted_backup() {
     meta.format += crate::target::ENCRYPTED_SUFFIX;
     *bytes = ciphertext.to_vec();
     let mut marker = object(&meta.id.replace("-full", "-sha256-proof"), Some(&meta.id)).meta;
-    marker.format = format!("json{}", encrypted::hash_part(&kuorum_base::hex(&Sha256::digest(ciphertext))));
+    marker.format = format!("json{}", crate::format::hash_part(&kuorum_base::hex(&Sha256::digest(ciphertext))));
     source.add(marker);
     assert_eq!(check(&mut source, &mut Memory::default(), None).copied.len(), 1);
 

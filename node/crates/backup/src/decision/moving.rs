@@ -8,9 +8,8 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::history::Branches;
 use crate::history::listing::complete_backups;
-pub use crate::history::moves::Move;
-pub(crate) use crate::history::moves::moves;
-pub(crate) use crate::marker::SuccessorEnd;
+use crate::history::moves::moves;
+use crate::marker::SuccessorEnd;
 use crate::target::{ListedObject, find};
 
 /// The facts about a target that a member has left.

@@ -24,7 +24,7 @@ pub use self::time::TimeCut;
 use crate::gap::describe_end;
 use crate::history::segments::SegmentId;
 use crate::inventory::{BackupFault, Inventory, Link, Start};
-pub use crate::restore_point::RestorePoint;
+use crate::restore_point::RestorePoint;
 
 /// A restore point, and the cluster that it belongs to.
 #[derive(Clone, Copy, Debug)]

@@ -12,11 +12,11 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::BackupRunner;
 use crate::context::Context;
-use crate::history::origin::{Beginning, Bootstrap};
+use crate::history::listing::complete_backups;
+use crate::history::origin::{Beginning, Bootstrap, lower_half};
 use crate::history::{Branch, Branches};
-use crate::restore::complete_backups;
 use crate::status::ListedCluster;
-use crate::survey::{OwnBackups, Verifiers, lower_half};
+use crate::survey::{OwnBackups, Verifiers};
 use crate::target::Target;
 
 #[derive(Default)]

@@ -8,10 +8,9 @@ use super::BackupRunner;
 use crate::context::Context;
 use crate::history::Branches;
 use crate::history::continuation::{Barrier, Continuation, Evidence, RecordedState, Relation};
-use crate::history::origin::BackupOrigin;
+use crate::history::origin::{BackupOrigin, lower_half};
+use crate::history::segments::LogPoint;
 use crate::state::{ForcePoint, Fork, LaterWrites};
-use crate::survey::lower_half;
-use crate::tail::segments::LogPoint;
 use crate::writer::BackupError;
 
 impl BackupRunner {

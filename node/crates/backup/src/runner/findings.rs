@@ -12,7 +12,6 @@ use kuorum_store::mvcc::revision::Revision;
 use serde_json::{Value, json};
 
 use super::BackupRunner;
-use crate::encrypted;
 use crate::marker::{Marker, MarkerId, MarkerKind};
 use crate::state::ReadBack;
 use crate::target::{ListedObject, Target};
@@ -53,7 +52,7 @@ impl BackupRunner {
             return Some(sha256.clone());
         }
 
-        let listed = self.listing.markers.sha256(id).or(encrypted::hash_in(&object.meta.format));
+        let listed = self.listing.markers.sha256(id).or(crate::format::hash_in(&object.meta.format));
         target.recorded_hash(id).or(listed.map(str::to_owned))
     }
 

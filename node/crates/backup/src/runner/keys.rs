@@ -6,8 +6,8 @@ use kuorum_config::age::Recipient;
 
 use super::BackupRunner;
 use crate::decision::upload;
-use crate::encrypted::Keys;
-use crate::restore::newest_chain;
+use crate::format::Keys;
+use crate::history::listing::newest_chain;
 
 const OTHER_KEYS: &str = "has --backup-recipients whose keys can't decrypt the newest backups";
 const UNKNOWN_KEYS: &str = "adds to backups whose recipients an older release did not record: if \

@@ -14,9 +14,9 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::BackupRunner;
 use crate::context::Context;
-use crate::decision::moving::{self, Departure, Marking, SuccessorEnd};
+use crate::decision::moving::{Departure, Marking};
 use crate::history::Branches;
-use crate::marker::{Marker, MarkerId, MarkerKind};
+use crate::marker::{Marker, MarkerId, MarkerKind, SuccessorEnd};
 use crate::selection::{ChosenTarget, TargetLabel};
 use crate::state::UsedTarget;
 use crate::successor;
@@ -81,7 +81,7 @@ impl BackupRunner {
     /// Returns true if this cluster has returned to a target that it had marked as left, and a backup would now cancel
     /// that marker.
     pub(super) fn has_returned_to_target(&self, branches: &Branches) -> bool {
-        let moves = moving::moves(&self.listing.objects, branches);
+        let moves = crate::history::moves::moves(&self.listing.objects, branches);
         let own = moves.iter().find(|moved| moved.end.branch == self.listing.branch);
         own.is_some_and(|moved| moved.end.index <= self.deps.env.raft().applied.get())
     }

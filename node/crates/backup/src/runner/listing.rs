@@ -10,9 +10,9 @@ use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 
 use crate::context::Context;
+use crate::history::segments::Segments;
 use crate::marker::Markers;
 use crate::state::BackupState;
-use crate::tail::segments::Segments;
 use crate::target::{ListedObject, PAGE_OBJECTS, Target, find};
 use crate::writer::BackupError;
 

@@ -9,6 +9,7 @@ use kuorum_state::refusal::Refusal;
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use crate::BackupId;
 use crate::catalog::{NO_SCHEDULE, Restorable, Rule};
 use crate::gap::{BackupGap, gaps};
 use crate::own_directory::BackupDir;
@@ -17,7 +18,6 @@ use crate::state::{BackupRef, LostBackups};
 use crate::status::Consent;
 use crate::target::Target;
 use crate::writer::BackupError;
-use crate::{BackupId, restore};
 
 /// How long another member's new backup may be absent from a listing. NFS caches a directory for up to a minute.
 const LISTING_LAG_MS_MAX: u64 = 120_000;
@@ -274,6 +274,6 @@ impl BackupRunner {
 
     /// Returns the complete backups with this cluster's id, of every branch.
     pub(super) fn all_backups(&self) -> Vec<ExistingBackup> {
-        restore::complete_backups(&self.listing.objects, Some(self.deps.settings.cluster_id.0))
+        crate::history::listing::complete_backups(&self.listing.objects, Some(self.deps.settings.cluster_id.0))
     }
 }

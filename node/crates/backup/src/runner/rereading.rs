@@ -9,8 +9,9 @@ use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
 use crate::content_check::find_corruption;
-use crate::decision::reading::{FlagStyle, Reading, RestorePoint, RestoreRequest};
+use crate::decision::reading::{FlagStyle, Reading, RestoreRequest};
 use crate::restore::inventory_of;
+use crate::restore_point::RestorePoint;
 use crate::tail::continuity;
 use crate::target::{ListedObject, Target};
 

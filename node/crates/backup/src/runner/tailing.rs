@@ -10,11 +10,12 @@ use kuorum_state::policy::backup::ExistingBackup;
 use super::BackupRunner;
 use super::rereading::Finding;
 use crate::context::Context;
-use crate::decision::tail_turn::{Anchor, Claims};
+use crate::decision::tail_turn::{Anchor, Claims, SEGMENTS_MAX};
 use crate::decision::upload::TailFacts;
+use crate::history::segments::{LogPoint, Tail};
 use crate::status::ListedReach;
-use crate::tail::continuity::{self, MissingEnd, SEGMENTS_MAX};
-use crate::tail::segments::{LogPoint, Tail};
+use crate::tail::continuity;
+use crate::tail::continuity::MissingEnd;
 
 #[derive(Default)]
 pub(super) struct Tailing {

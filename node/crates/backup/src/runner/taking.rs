@@ -13,7 +13,6 @@ use super::BackupRunner;
 use crate::TakenBackup;
 use crate::context::Context;
 use crate::decision::upload::Kind;
-use crate::environment::Snapshot;
 use crate::history::names::MemberNames;
 use crate::history::origin::BackupOrigin;
 use crate::increment::{IncrementHeader, MemberHash};
@@ -21,6 +20,7 @@ use crate::spool::SpoolRun;
 use crate::state::{BackupRef, ReadBack};
 use crate::status::Consent;
 use crate::target::{Target, UploadReceipt};
+use crate::writer::snapshot::Snapshot;
 use crate::writer::{BackupError, BackupWriter, UploadRecord};
 
 /// A snapshot for a full backup, with its time and the HashKV to verify the backup against.

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use kuorum_wal::Index;
 
-use super::{Spool, SpoolSegment, checksum};
-use crate::block::{self, Block, BlockHead, UNKNOWN_REVISION};
+use super::{Spool, SpoolSegment};
+use crate::block::{self, Block, BlockHead, UNKNOWN_REVISION, checksum};
 use crate::local_files::{LocalPath, ReadSeek};
 
 /// The segments with the entries after an index, each with the length that it had when the view was made.

@@ -3,7 +3,6 @@
 use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::catalog::Restorable;
-pub(crate) use crate::decision::tail_turn::SEGMENTS_MAX;
 
 /// How long another member's tail segment may be absent from a listing. NFS caches a directory for up to a minute.
 const LISTING_LAG_MS_MAX: u64 = 60_000;

@@ -10,13 +10,13 @@ use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::{info, metrics, warn};
 use kuorum_wal::Index;
 
-use super::segments::{LogPoint, Segment, SegmentId};
 use crate::context::Context;
 use crate::decision::tail_turn::{SegmentOrder, SegmentOutcome};
 use crate::directory::DirectoryTarget;
+use crate::history::origin::lower_half;
+use crate::history::segments::{LogPoint, Segment, SegmentId};
 use crate::own_directory::BackupDir;
 use crate::spool::{Bookmark, ChecksumAt, SpoolSlice};
-use crate::survey::lower_half;
 use crate::target::{ObjectMeta, Target};
 use crate::writer::{BackupError, BackupWriter};
 

@@ -4,8 +4,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
+use crate::history::segments::tests::segment;
 use crate::restore::tests::{name, object};
-use crate::tail::segments::tests::segment;
 
 const MINUTE_MS: u64 = 60_000;
 

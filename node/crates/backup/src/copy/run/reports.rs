@@ -10,7 +10,6 @@ use crate::copy::Notice;
 use crate::copy::plan::{DestinationAhead, has_complete};
 use crate::copy::reach::{Hole, Loss, Reach};
 use crate::copy::transfer::READING;
-use crate::decision::moving;
 use crate::gap::describe_end;
 use crate::history::Branches;
 use crate::inventory::Inventory;
@@ -51,7 +50,7 @@ impl Run<'_, '_> {
     pub(super) fn report_moves(&mut self) -> Result<(), Ended> {
         let branches = Branches::of(&self.source.objects, None);
         let mut unreported = Vec::new();
-        for moved in moving::moves(&self.source.objects, &branches) {
+        for moved in crate::history::moves::moves(&self.source.objects, &branches) {
             let is_first_report = self.findings.reported.insert(Notice::Move(moved.marker.to_string()));
             if is_first_report {
                 unreported.push(moved);

@@ -83,6 +83,19 @@ fn lower_crates_build_and_test_without_heavy_libraries() {
 }
 
 #[test]
+fn the_server_and_the_commands_do_not_use_each_other() {
+    let server = ["api", "diagnosis", "lifecycle", "maintenance"];
+    let commands = ["undo", "plugin-tools", "policy-file", "client", "embedded"];
+    for (top, others) in [("api", &commands[..]), ("undo", &server[..])] {
+        let used = tree(&["--package", &format!("kuorum-{top}")]);
+        assert!(used.contains_key("kuorum-base"), "{used:?}");
+        for other in others {
+            assert!(!used.contains_key(&format!("kuorum-{other}")), "{top} depends on {other}");
+        }
+    }
+}
+
+#[test]
 fn a_release_has_no_failpoints_or_test_doubles() {
     let release = tree(&["--package=kuorum", "--edges=normal,build"]);
     let tests = tree(&["--package=kuorum", "--edges=normal,build,dev"]);

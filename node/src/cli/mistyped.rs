@@ -1,6 +1,7 @@
 //! Recognizes a mistyped command or server flag.
 
 use clap::Command;
+use kuorum_base::error_text::FlagFailure;
 use kuorum_client::usage::suggestion;
 use kuorum_config::ConfigError;
 
@@ -16,7 +17,7 @@ pub(super) fn resembles_command(argument: &str) -> bool {
 /// Says what became of an unknown server flag that etcd once had, or suggests one if it is mistyped.
 pub fn server_flag_hint(error: &ConfigError) -> Option<String> {
     let message = error.to_string();
-    let name = message.strip_prefix("flag provided but not defined: -")?;
+    let FlagFailure::Undefined { name } = FlagFailure::classify(&message) else { return None };
     if let Some(advice) = kuorum_config::dropped_flag_advice(name) {
         return Some(advice);
     }

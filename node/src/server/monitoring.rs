@@ -13,6 +13,7 @@ use hyper::{Request, Response, StatusCode};
 use kuorum_api::service::Node;
 use kuorum_api::service::monitor::events::EventLog;
 use kuorum_api::service::monitor::{Monitor, ProbeResult};
+use kuorum_base::error_text::OlderWaitReason;
 use kuorum_base::warn;
 use kuorum_client::units::time_text;
 use kuorum_config::{AutoCompaction, Config, Url};
@@ -35,8 +36,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RESTART_KIND: &str = "restart";
 /// The end of the text of a stop event. It is stored in the events file, so it must not change.
 const STOPPED: &str = "was stopped";
-/// How a waiting member of an older build begins its answer if its data is corrupt.
-const OLDER_BUILD_CORRUPT: &[u8] = b"its data is corrupt";
 
 /// The meaning of an event of [`RESTART_KIND`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -58,7 +57,10 @@ impl RestartEvent {
 
 /// Returns the phase of a waiting member of an older build, which reports it only as a text.
 fn parse_older_build_phase(answer: &[u8]) -> Phase {
-    if answer.starts_with(OLDER_BUILD_CORRUPT) { Phase::Corrupt } else { Phase::NoData }
+    match OlderWaitReason::classify(answer) {
+        OlderWaitReason::CorruptData => Phase::Corrupt,
+        OlderWaitReason::Other => Phase::NoData,
+    }
 }
 
 /// Reads the saved events, and starts the thread that saves them. It records the stop, and ends, when `stop` is closed.

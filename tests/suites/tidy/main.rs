@@ -8,6 +8,7 @@
 
 mod deletions;
 mod documents;
+mod error_texts;
 mod interface;
 mod layers;
 mod problems;

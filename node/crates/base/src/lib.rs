@@ -11,6 +11,7 @@
 //! - [`command`]: the commands that advice prints
 //! - [`size`]: sizes as text
 //! - [`text`]: foreign text as one line
+//! - [`error_text`]: classifies the error texts of other programs
 //! - [`url_secrets`]: keeps the passwords of URLs out of errors and log lines
 //! - [`backoff`]: the delays between retries
 //! - [`child`]: the node's own binary as a child process
@@ -28,6 +29,7 @@ pub mod child;
 pub mod clock;
 pub mod command;
 pub mod copy;
+pub mod error_text;
 pub mod failpoint;
 pub mod files;
 pub mod inbox;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use kuorum_base::error_text::{CallFailure, LoginFailure, TerseError, UnimplementedCause, without_kuorum_prefix};
 use kuorum_config::SecurityConfig;
 use kuorum_net::channel::{AuthChannel, Channel, Endpoint, TokenInterceptor};
 use kuorum_net::tls::TlsCredentials;
@@ -105,7 +106,7 @@ impl MemberConnection {
         let mut endpoints = members.endpoints.clone();
         loop {
             let finish = race(&endpoints, &attempt).await;
-            let failures: String = finish.failures.iter().map(|failure| format!("; {failure}")).collect();
+            let failures: String = finish.failures.iter().map(|failure| format!("; {failure:#}")).collect();
             let (mut connection, serves) = finish.first()?;
             endpoints.retain(|endpoint| *endpoint != connection.endpoint);
             match connection.log_in().await {
@@ -163,7 +164,7 @@ impl MemberConnection {
     pub async fn log_in(&mut self) -> Result<()> {
         let token = tokio::select! {
             token = self.in_time(self.login.authenticate(&self.channel)) => match token? {
-                Err(error) if error.to_string().contains("etcdserver: request timed out") => {
+                Err(error) if LoginFailure::classify(&error.to_string()) == LoginFailure::TimedOut => {
                     return Err(NoLogin(self.endpoint.clone()).into());
                 }
                 token => token?,
@@ -299,11 +300,9 @@ impl MemberConnection {
             );
         }
 
-        let message = status.message().strip_prefix("kuorum: ").unwrap_or(status.message());
+        let message = without_kuorum_prefix(status.message());
         match status.code() {
-            Code::Unimplemented
-                if message.starts_with("unknown method ") || message.starts_with("unknown service ") =>
-            {
+            Code::Unimplemented if UnimplementedCause::classify(message) == UnimplementedCause::UnknownMethod => {
                 anyhow!(
                     "the member runs an older release without this call ({message}): upgrade it, or name another \
                      member with --endpoints"
@@ -345,7 +344,7 @@ pub fn is_auth_error(status: &Status) -> bool {
 
 /// Returns true if a call was refused for its token, so that it is safe to repeat after a new login.
 pub fn has_stale_token(status: &Status) -> bool {
-    status.code() == Code::Unauthenticated || status.message().ends_with("revision of auth store is old")
+    status.code() == Code::Unauthenticated || CallFailure::classify(status.message()) == CallFailure::OldAuthRevision
 }
 
 /// Returns true if the connection failed, and not the member. Only transport errors have a source.
@@ -358,19 +357,19 @@ fn advice(message: &str, certificate_user: impl FnOnce() -> Option<String>) -> S
     const LOG_IN: &str = "set KUORUM_USER to NAME:PASSWORD, or pass --user";
     const CHANGE_USER: &str = "set KUORUM_USER to a user who has the permission, such as root, or pass --user";
 
-    match message.trim_start_matches("etcdserver: ") {
-        "user name is empty" => format!(": authentication is on, so {LOG_IN}"),
-        "user name not found" => match certificate_user() {
+    match TerseError::classify(message) {
+        TerseError::EmptyUserName => format!(": authentication is on, so {LOG_IN}"),
+        TerseError::UserNotFound => match certificate_user() {
             Some(name) => format!(": the client certificate's name {name:?} is not a user; {LOG_IN}"),
             None => format!(": {LOG_IN}"),
         },
-        "permission denied" => match certificate_user() {
+        TerseError::PermissionDenied => match certificate_user() {
             Some(name) => format!(": the client certificate's name is {name:?}; {CHANGE_USER}"),
             None => format!(": {CHANGE_USER}"),
         },
-        "rpc not supported for learner" => ": name a voter with --endpoints".to_owned(),
-        "no leader" | "request timed out" => ": this command needs a quorum; see kuorum status".to_owned(),
-        _ => String::new(),
+        TerseError::NotForLearner => ": name a voter with --endpoints".to_owned(),
+        TerseError::NoLeader | TerseError::TimedOut => ": this command needs a quorum; see kuorum status".to_owned(),
+        TerseError::Other => String::new(),
     }
 }
 

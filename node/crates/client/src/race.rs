@@ -28,13 +28,18 @@ pub trait Candidate {
 pub struct Finish<T> {
     /// The good answer alone, or else all, in the order of the endpoints.
     pub answers: Vec<T>,
-    pub failures: Vec<String>,
+    /// The errors of the other endpoints. Neighbours with the same text count once.
+    pub failures: Vec<anyhow::Error>,
 }
 
 impl<T> Finish<T> {
     /// Returns the first answer. Without any, the error has the failure of every endpoint in one line.
     pub fn first(self) -> Result<T> {
-        self.answers.into_iter().next().ok_or_else(|| anyhow!("{}", self.failures.join("; ")))
+        if let Some(answer) = self.answers.into_iter().next() {
+            return Ok(answer);
+        }
+        let texts: Vec<String> = self.failures.iter().map(|failure| format!("{failure:#}")).collect();
+        Err(anyhow!("{}", texts.join("; ")))
     }
 }
 
@@ -73,8 +78,15 @@ pub async fn race<T: Candidate>(endpoints: &[String], attempt: impl AsyncFn(&str
         }
         outcomes[number] = outcome;
     }
-    let mut failures: Vec<_> =
-        outcomes.iter().filter_map(|outcome| Some(format!("{:#}", outcome.as_ref().err()?))).collect();
-    failures.dedup();
-    Finish { answers: outcomes.into_iter().flatten().collect(), failures }
+
+    let mut answers = Vec::new();
+    let mut failures: Vec<anyhow::Error> = Vec::new();
+    for outcome in outcomes {
+        match outcome {
+            Ok(answer) => answers.push(answer),
+            Err(failure) => failures.push(failure),
+        }
+    }
+    failures.dedup_by_key(|failure| format!("{failure:#}"));
+    Finish { answers, failures }
 }

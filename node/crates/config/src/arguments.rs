@@ -7,6 +7,8 @@
 
 use std::ffi::OsString;
 
+use kuorum_base::error_text::UNDEFINED_FLAG;
+
 use super::error::{ConfigError, Result, refused};
 use super::flags::{self, Flag, FlagKind};
 use super::legacy::{self, Successor};
@@ -53,7 +55,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedAr
                 legacy_gates.push((name.to_owned(), gate, text));
                 continue;
             }
-            None => return Err(ConfigError::Usage(format!("flag provided but not defined: -{name}"))),
+            None => return Err(ConfigError::Usage(format!("{UNDEFINED_FLAG}{name}"))),
         };
         let text = match text {
             None if !matches!(flag.kind, FlagKind::Bool) => arguments.next().map(utf8).transpose()?,

@@ -23,6 +23,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kuorum_base::error_text::{ExpectedType, ParseFailure};
 use kuorum_base::{files, warn};
 use parking_lot::Mutex;
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
@@ -223,21 +224,22 @@ fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     let (before, marked) = (text.get(..span.start).unwrap_or_default(), text.get(span).unwrap_or_default());
     let line = before.matches('\n').count() + 1;
     let message = error.message().lines().next().unwrap_or_default();
-    let is_of_value = message.starts_with("invalid type") || message.starts_with("invalid value");
-    if let Some((_, expected)) = message.rsplit_once(", expected ").filter(|_| is_of_value) {
-        let key =
-            before.trim_end().strip_suffix('=').and_then(|key| key.trim_end().rsplit(['\n', ' ', '{', ',']).next());
-        let expected = match expected {
-            "a nonzero u16" => "a whole number from 1 to 65535, without quotes",
-            "a string" | "path string" => "a string in quotes",
-            other => other,
-        };
-        return format!("line {line}: {} must be {expected}", key.unwrap_or("the value"));
-    }
-    let is_of_field = message.starts_with("unknown field") || message.starts_with("missing field");
-    match is_of_field || !(is_of_value || marked.len() > 1 && message.contains(marked)) {
-        true => format!("line {line}: {message}"),
-        false => format!("line {line} is not valid TOML"),
+    let may_quote_value = marked.len() > 1 && message.contains(marked);
+
+    match ParseFailure::classify(message) {
+        ParseFailure::BadValue { expected: Some(expected) } => {
+            let key =
+                before.trim_end().strip_suffix('=').and_then(|key| key.trim_end().rsplit(['\n', ' ', '{', ',']).next());
+            let expected = match ExpectedType::classify(expected) {
+                ExpectedType::NonZeroU16 => "a whole number from 1 to 65535, without quotes",
+                ExpectedType::String => "a string in quotes",
+                ExpectedType::Other => expected,
+            };
+            format!("line {line}: {} must be {expected}", key.unwrap_or("the value"))
+        }
+        ParseFailure::BadField => format!("line {line}: {message}"),
+        ParseFailure::Other if !may_quote_value => format!("line {line}: {message}"),
+        ParseFailure::BadValue { expected: None } | ParseFailure::Other => format!("line {line} is not valid TOML"),
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use axum::http::{Request, StatusCode};
 use bytes::Bytes;
+use kuorum_base::error_text::HashRefusal;
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Url};
 use kuorum_net::tls::TlsCredentials;
@@ -108,7 +109,9 @@ async fn request_at(
                 let HashResponse { hash, compact_revision } = serde_json::from_slice(response.body())?;
                 return Ok(HashReply::Hash { hash, compacted: compact_revision });
             }
-            StatusCode::BAD_REQUEST if text.contains("future revision") => tokio::time::sleep(BEHIND_RETRY_DELAY).await,
+            StatusCode::BAD_REQUEST if HashRefusal::classify(&text) == HashRefusal::FutureRevision => {
+                tokio::time::sleep(BEHIND_RETRY_DELAY).await;
+            }
             StatusCode::INTERNAL_SERVER_ERROR => return Ok(HashReply::Corrupt(text.trim().to_owned())),
             _ => bail!("{}", text.trim()),
         }

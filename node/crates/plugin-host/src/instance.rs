@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ::metrics::Histogram;
 use bytes::Bytes;
+use kuorum_base::error_text::RuntimeFailure;
 use kuorum_base::metrics;
 use kuorum_base::text::one_line;
 use kuorum_external::{ExternalAccess, HttpFailure, ReadAhead, RequestPacer};
@@ -199,7 +200,9 @@ impl HostState {
     /// Names what a runtime was doing. A flood of output or a leak often reaches another limit before its own.
     fn with_symptom(&self, failure: PluginFailure, memory_bytes_before: usize) -> PluginFailure {
         let symptom = match (self.wasi.flood(), self.limiter.memory_bytes().saturating_sub(memory_bytes_before) >> 20) {
-            _ if self.wasi.errors().contains("stack overflow") => "its stack overflowed".to_owned(),
+            _ if RuntimeFailure::classify(&self.wasi.errors()) == RuntimeFailure::StackOverflow => {
+                "its stack overflowed".to_owned()
+            }
             (Some(lines), _) => format!("it printed {lines} lines"),
             (None, mib @ 1..) if self.plugin.has_runtime => format!("its memory grew by {mib} MiB"),
             (None, _) => return failure,

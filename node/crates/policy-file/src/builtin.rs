@@ -10,10 +10,10 @@ use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use flate2::read::GzDecoder;
 use kuorum_base::command::Command;
+use kuorum_base::error_text::PluginRefusal;
 use kuorum_base::hex;
 use kuorum_embedded::{BUILTINS, BuiltinFiles};
 use kuorum_plugin_host::{PluginSource, PolicyKind, describe_component};
-use kuorum_state::policy::plugins::NOT_SIGNED;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
@@ -48,19 +48,11 @@ pub fn hint(path: &Path) -> String {
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
 pub fn explain_unsigned(error: anyhow::Error, source: &str) -> anyhow::Error {
-    if !source.starts_with(SCHEME) || !is_unsigned_refusal(&error) {
+    if !source.starts_with(SCHEME) || PluginRefusal::classify(&error.to_string()) != PluginRefusal::Unsigned {
         return error;
     }
     let export = Command::PluginExport { plugin: source, config_out: None };
     anyhow!("{error}: `{export}` writes the file to sign, and --signature takes its signature")
-}
-
-/// Returns whether a member refused a plugin because it has no signature.
-///
-/// The gRPC message is the only signal, also from members of older releases. A wrong signature and a user who is not
-/// root get the same code, `PermissionDenied`.
-fn is_unsigned_refusal(error: &anyhow::Error) -> bool {
-    error.to_string().contains(NOT_SIGNED)
 }
 
 /// Configures a backup target that is only read. This binary's backup-s3 then looks behind delete markers too.

@@ -29,6 +29,7 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use kuorum_base::error_text::{CLUSTER_MISMATCH, HandshakeRefusal};
 use kuorum_base::metrics;
 use kuorum_config::DEFAULT_PEER_URL;
 use kuorum_net::tls::TlsCredentials;
@@ -53,8 +54,6 @@ const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// How many *guests* may be connected: peers that this member's log does not list yet. They are served, and more are
 /// refused.
 const GUESTS_MAX: usize = 16;
-/// etcd's error, which start scripts look for.
-const CLUSTER_MISMATCH: &str = "cluster ID mismatch";
 
 /// A failure of a link, as far as its log line depends on the cause.
 #[derive(Clone, Copy)]
@@ -71,9 +70,9 @@ impl<'a> LinkFailure<'a> {
     /// Classifies the message of a refused handshake. [`RefusalReason::UnknownMember`] has other causes too, so only
     /// the text identifies a cluster ID mismatch.
     fn from_refusal(message: &'a str) -> Self {
-        match message.strip_prefix(CLUSTER_MISMATCH).and_then(|rest| rest.strip_prefix(": ")) {
-            Some(detail) => Self::ClusterMismatch { message, detail },
-            None => Self::Other(message),
+        match HandshakeRefusal::classify(message) {
+            HandshakeRefusal::ClusterMismatch { detail } => Self::ClusterMismatch { message, detail },
+            HandshakeRefusal::Other => Self::Other(message),
         }
     }
 }

@@ -10,12 +10,12 @@ mod scratch_store;
 mod snapshot;
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use kuorum_backup::restore_input::{is_backups, is_plugin};
+use kuorum_base::error_text::OsFailure;
 use kuorum_base::{files, logging};
 use kuorum_client::scratch_dir::ScratchDir;
 use kuorum_client::usage::{UsageError, cluster_id};
@@ -25,7 +25,6 @@ use kuorum_policy_file::builtin;
 use kuorum_snapshot::RestoreError;
 use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
-use rustix::io::Errno;
 
 pub(super) use self::history::{ArchivedChanges, HistoryPart, HistorySink, Section};
 use self::scratch_store::{ScratchStore, Workspace};
@@ -185,18 +184,16 @@ fn is_disk_full(error: &anyhow::Error) -> bool {
         }
         Some(_) | None => false,
     };
-    has_no_space || quotes_os_no_space(error)
-}
-
-/// Returns whether an error contains the operating system's text for a full disk. A download and a replay keep only
-/// that text of their I/O errors.
-fn quotes_os_no_space(error: &anyhow::Error) -> bool {
-    let text = format!("{error:#}");
-    [Errno::NOSPC, Errno::DQUOT].into_iter().any(|errno| text.contains(&io::Error::from(errno).to_string()))
+    // A download and a replay keep only the text of their I/O errors.
+    has_no_space || OsFailure::classify(&format!("{error:#}")) == OsFailure::NoSpace
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use rustix::io::Errno;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use std::{fmt, thread, vec};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::error_text::CallFailure;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, has_stale_token, is_transport_error};
 use kuorum_net::channel::AuthChannel;
@@ -241,14 +242,12 @@ pub(super) fn is_transient(status: &Status) -> bool {
     is_transport_error(status)
         || has_stale_token(status)
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
-        || ["etcdserver: too many requests", "etcdserver: request timed out"]
-            .iter()
-            .any(|text| status.message().starts_with(text))
+        || matches!(CallFailure::classify(status.message()), CallFailure::TooManyRequests | CallFailure::TimedOut)
 }
 
 /// Returns true if a read failed because its revision is compacted.
 pub(super) fn is_compacted(status: &Status) -> bool {
-    status.code() == Code::OutOfRange && status.message().ends_with("has been compacted")
+    status.code() == Code::OutOfRange && CallFailure::classify(status.message()) == CallFailure::Compacted
 }
 
 /// Returns true if a member refused a call because the user has no permission.

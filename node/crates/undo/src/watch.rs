@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::error_text::WatchCancelReason;
 use kuorum_proto::etcdserverpb::watch_client::WatchClient;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
@@ -113,7 +114,9 @@ pub(super) fn check_response(response: Option<WatchResponse>) -> Result<WatchRes
     match response {
         None => Err(Status::unavailable("the member closed the watch stream")),
         Some(response) if !response.canceled || response.compact_revision > 0 => Ok(response),
-        Some(response) if response.cancel_reason.contains("permission denied") => {
+        Some(response)
+            if WatchCancelReason::classify(&response.cancel_reason) == WatchCancelReason::PermissionDenied =>
+        {
             Err(Status::permission_denied("etcdserver: permission denied"))
         }
         Some(response) => {

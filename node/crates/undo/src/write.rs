@@ -12,6 +12,7 @@ use std::{mem, thread};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use kuorum_base::clock::Stopwatch;
+use kuorum_base::error_text::{CallFailure, MessageAuthor};
 use kuorum_base::progress::Progress;
 use kuorum_client::output;
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -545,13 +546,13 @@ fn is_about_keys(status: &Status) -> bool {
 }
 
 /// Returns true if a policy refused the batch as over a limit, and so may accept it later. The member's own limits do
-/// not count, since waiting does not help with them. Their messages have a prefix.
+/// not count, since waiting does not help with them.
 fn is_rate_limit(status: &Status) -> bool {
-    let is_member_limit = ["kuorum: ", "etcdserver: "].iter().any(|prefix| status.message().starts_with(prefix));
+    let is_member_limit = MessageAuthor::classify(status.message()) == MessageAuthor::Member;
     status.code() == Code::ResourceExhausted && !is_member_limit
 }
 
 /// Returns true if a write was refused because the storage quota is full (NOSPACE).
 pub(super) fn is_quota_full(status: &Status) -> bool {
-    status.message() == "etcdserver: mvcc: database space exceeded"
+    CallFailure::classify(status.message()) == CallFailure::QuotaFull
 }

@@ -11,6 +11,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use kuorum_base::clock::{Stopwatch, unix_ms};
 use kuorum_base::command::{Command, shell_word};
+use kuorum_base::error_text::MembershipRefusal;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::output::{self, OutputFormat};
@@ -122,7 +123,7 @@ impl Replacement {
                 Err(_) if failing.is_some() => {}
                 Err(error) => {
                     failing = Some(Stopwatch::start());
-                    if error.to_string().ends_with("unhealthy cluster") {
+                    if MembershipRefusal::classify(&error.to_string()) == MembershipRefusal::UnhealthyCluster {
                         self.say("waiting: the voters must have been connected for five seconds");
                     } else {
                         self.say(&format!("trying again: {error}"));
@@ -187,10 +188,15 @@ impl Replacement {
             self.cluster.voter.call(async |service| ClusterClient::new(service).member_add(request.clone()).await);
         let added = match added.await {
             // If the view has no learner, the next one shows whose it is.
-            Err(error) if error.text.contains("too many learner") && view.learners().next().is_some() => bail!(
-                "--max-learners does not allow another learner: first promote or remove {}",
-                labels(view.learners())
-            ),
+            Err(error)
+                if MembershipRefusal::classify(&error.text) == MembershipRefusal::TooManyLearners
+                    && view.learners().next().is_some() =>
+            {
+                bail!(
+                    "--max-learners does not allow another learner: first promote or remove {}",
+                    labels(view.learners())
+                )
+            }
             added => added?,
         };
         let learner = added.member.unwrap_or_default();
@@ -216,7 +222,9 @@ impl Replacement {
         let promoted =
             self.cluster.voter.call(async |service| ClusterClient::new(service).member_promote(request).await);
         match promoted.await {
-            Err(error) if error.text.contains("in sync with leader") => return self.wait(&NotReadyReason::Data(None)),
+            Err(error) if MembershipRefusal::classify(&error.text) == MembershipRefusal::LearnerNotInSync => {
+                return self.wait(&NotReadyReason::Data(None));
+            }
             promoted => promoted?,
         };
         self.learner_id = None;

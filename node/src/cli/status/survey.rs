@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
@@ -112,11 +113,14 @@ fn conclude(mut views: Finish<View>, probes: &[Probe]) -> Result<Survey> {
     let states = probe::states(probes);
 
     // A member that waits has given its state, so nothing about it is unknown.
-    let mut unknown = views.failures.clone();
-    for probe in probes {
-        if probe.state().is_some() {
-            let waiting = waiting_failure(&probe.url);
-            unknown.retain(|failure| *failure != waiting);
+    let mut unknown = Vec::new();
+    for failure in &views.failures {
+        let has_given_state = match failure.downcast_ref::<MemberWaits>() {
+            Some(waits) => probes.iter().any(|probe| probe.url == waits.url && probe.state().is_some()),
+            None => false,
+        };
+        if !has_given_state {
+            unknown.push(format!("{failure:#}"));
         }
     }
 
@@ -208,7 +212,7 @@ impl Gathering<'_> {
             match probe::ask_one(self.members, url).await {
                 Answer::Waits(_) => {
                     self.has_answer.set(true);
-                    return anyhow!(waiting_failure(url));
+                    return anyhow::Error::new(MemberWaits { url: url.to_owned() });
                 }
                 // A member that waits holds every other connection before its handshake.
                 Answer::TlsFailed(reason) => return anyhow!(reason),
@@ -220,10 +224,19 @@ impl Gathering<'_> {
     }
 }
 
-/// Returns the failure of an endpoint whose member waits. [`conclude`] builds it again to leave it out.
-fn waiting_failure(url: &str) -> String {
-    format!("{url} waits, and serves no client yet")
+/// The failure of an endpoint whose member waits.
+#[derive(Debug)]
+struct MemberWaits {
+    url: String,
 }
+
+impl fmt::Display for MemberWaits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} waits, and serves no client yet", self.url)
+    }
+}
+
+impl std::error::Error for MemberWaits {}
 
 /// Returns a split brain if a named endpoint serves under this cluster's ID, but is not a member. This check needs no
 /// member's state, which older builds do not report.

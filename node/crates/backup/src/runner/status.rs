@@ -1,9 +1,10 @@
 //! Serves operators' requests, and publishes the outcome of each step.
 
 use kuorum_base::clock::date;
+use kuorum_base::error_text::NO_PLAN;
 use kuorum_base::{error, info, metrics};
 use kuorum_policy::backup_id::BackupKind;
-use kuorum_policy::jobs::backup_plan::{FailureStreak, NO_PLAN};
+use kuorum_policy::jobs::backup_plan::FailureStreak;
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;

@@ -9,6 +9,7 @@ use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::error_text::BackupTrouble;
 use kuorum_base::{backoff, info, warn};
 use kuorum_plugin_host::{
     CallCost, ClusterMember, Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, backups, notices_text,
@@ -40,8 +41,6 @@ pub const BACKOFF_MS_MAX: u64 = 300_000;
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// A backlog of this size is backed up without waiting for the interval, so that the spool never has to drop entries.
 pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
-/// The end of the trouble that `backup list` reports while the schedule fails.
-pub const NO_PLAN: &str = "returned no backup plan, so old backups are not deleted";
 /// The calls for one plan, while other members change the state. Each conflict is another member's success.
 const ATTEMPTS_MAX: u32 = 16;
 /// The ids of deleted backups in one line of `plugin tail`.
@@ -49,9 +48,9 @@ const SHOWN_IDS_MAX: usize = 64;
 
 /// Returns true if the `trouble` in a member's backup report says that the schedule plugin fails.
 ///
-/// The report has no typed field for this, and members of older releases send the same text. This is its only parser.
+/// The report has no typed field for this, and members of older releases send the same text.
 pub fn is_schedule_failure(trouble: &str) -> bool {
-    trouble.ends_with(NO_PLAN)
+    BackupTrouble::classify(trouble) == BackupTrouble::ScheduleFails
 }
 
 pub struct BackupPlanner {

@@ -11,6 +11,7 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes};
+use kuorum_base::error_text::SnapshotRefusal;
 use kuorum_state::cluster;
 use kuorum_store::storage::{Keyspace, Record};
 use kuorum_wal::{Index, SnapshotMark, Term};
@@ -19,8 +20,6 @@ use kuorum_wal::{Index, SnapshotMark, Term};
 const MEMBERS_MAX: usize = 10_000;
 /// The length of an end frame's payload.
 const END_BYTES: usize = 12;
-/// The text that marks a [`TransferRefusal::NoSpace`]. It is part of the peer protocol, so it must not change.
-pub(super) const NO_SPACE: &str = "no room for the leader's store";
 
 /// Why the receiver refused a snapshot. Each variant has the receiver's message.
 #[derive(PartialEq, Eq, Debug)]
@@ -34,7 +33,10 @@ impl TransferRefusal {
     /// Classifies the payload of a refusal, which is only a text.
     pub(super) fn decode(payload: &[u8]) -> Self {
         let message = String::from_utf8_lossy(payload).into_owned();
-        if message.contains(NO_SPACE) { Self::NoSpace(message) } else { Self::Other(message) }
+        match SnapshotRefusal::classify(&message) {
+            SnapshotRefusal::NoSpace => Self::NoSpace(message),
+            SnapshotRefusal::Other => Self::Other(message),
+        }
     }
 }
 

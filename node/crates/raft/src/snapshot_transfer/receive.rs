@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_base::error_text::NO_SPACE_FOR_SNAPSHOT;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::{info, metrics, warn};
@@ -224,9 +225,8 @@ fn no_space(dir: &Path, store_bytes: u64) -> io::Error {
     let left_bytes = disk_reserve::available_bytes(dir);
     let (needed_mib, left_mib) = (store_bytes.div_ceil(1 << 20), left_bytes >> 20);
     let text = format!(
-        "{}: the snapshot needs about {needed_mib} MiB of disk space, but the receiving member has only {left_mib} \
-         MiB beside the reserve for writes; free space on its disk or enlarge it",
-        payload::NO_SPACE
+        "{NO_SPACE_FOR_SNAPSHOT}: the snapshot needs about {needed_mib} MiB of disk space, but the receiving member \
+         has only {left_mib} MiB beside the reserve for writes; free space on its disk or enlarge it"
     );
     io::Error::new(io::ErrorKind::StorageFull, text)
 }

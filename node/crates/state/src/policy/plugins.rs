@@ -45,7 +45,7 @@ use crate::policy::timeline::Timeline;
 pub use change::{AppliedChange, ChangeOutcome, check_json, check_load, check_name, foresee, revision_to_shadow};
 pub use error::{PluginChangeError, UnreadyVoter};
 pub use saved::SavedPolicy;
-pub use signature::{NOT_SIGNED, PublicKeyError, TrustedKeys, parse_public_keys};
+pub use signature::{PublicKeyError, TrustedKeys, parse_public_keys};
 
 /// Plugins that a cluster may have. Admission calls each matching plugin in turn.
 pub const PLUGINS_MAX: usize = 32;

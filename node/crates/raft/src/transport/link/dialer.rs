@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 
 use kuorum_base::backoff::Backoff;
 use kuorum_base::clock::now_ms;
+use kuorum_base::error_text::CLUSTER_MISMATCH;
 use kuorum_base::warn;
 
 use super::writer::{LinkWriter, WriteEnd};
 use super::{BACKOFF_MIN, CLAIMED_FOR, REDIAL_MAX, REDIAL_NOT_LISTENING_MAX, now};
+use crate::transport::LinkFailure;
 use crate::transport::dial::{DialError, Dialed, OfferTarget, ResolvedPeer};
 use crate::transport::handshake::PeerStream;
 use crate::transport::inbound::InboundConnections;
 use crate::transport::route::{DialBack, Route};
-use crate::transport::{CLUSTER_MISMATCH, LinkFailure};
 
 /// How often a connected link looks whether the peer has dialled back. It limits the rate of offers.
 const DIAL_BACK_CHECK: Duration = Duration::from_millis(250);

@@ -9,15 +9,12 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::{Signature, VerifyingKey};
+use kuorum_base::error_text::NOT_SIGNED;
 
 const PEM_BEGIN: &str = "-----BEGIN PUBLIC KEY-----";
 const PEM_END: &str = "-----END PUBLIC KEY-----";
 /// The fixed DER prefix before the 32 bytes of an Ed25519 key in a SubjectPublicKeyInfo (RFC 8410).
 const DER_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
-
-/// How the refusal of an unsigned plugin begins. The CLI recognizes it, since PermissionDenied has other causes too.
-/// Members of all releases send it, so it must not change.
-pub const NOT_SIGNED: &str = "the plugin is not signed";
 
 /// The keys that a member trusts. A member without keys accepts every component. Cheap to clone.
 #[derive(Clone, Default)]

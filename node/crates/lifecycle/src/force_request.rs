@@ -86,7 +86,7 @@ pub fn watch(config: &Config, restart: impl FnOnce() + Send + 'static) -> std::i
     let config = config.clone();
     thread::Builder::new().name("force-request".into()).spawn(move || {
         await_request(&config);
-        warn!("`kuorum member force-new-cluster` was run; the member restarts as a cluster of its own");
+        warn!("`kuorum member force-new-cluster` was run; the member restarts, and tries to become its own cluster");
         restart();
     })?;
     Ok(())

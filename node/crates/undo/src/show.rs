@@ -103,7 +103,8 @@ pub(super) fn list(ListArgs { keys, limit, past }: &ListArgs, invocation: &Invoc
 pub(super) fn get(GetArgs { keys, raw, past }: &GetArgs, invocation: &Invocation) -> Result<()> {
     let selection = keys.resolve()?;
     if *raw && (past.output == OutputFormat::Json || !matches!(selection, Selection::Key(_))) {
-        bail!(UsageError("--raw writes the value of one KEY: leave out --prefix and --output json".to_owned()));
+        let text = "--raw writes the value of one KEY: name a KEY, and leave out --prefix, --all and --output json";
+        bail!(UsageError(text.to_owned()));
     }
     if *raw && io::stdout().is_terminal() {
         bail!(UsageError("--raw does not write to a terminal: redirect the output to a file".to_owned()));

@@ -73,8 +73,9 @@ impl MemberDir {
                 "a directory of this member has lost its name (it was moved, unmounted or mounted over), so the member \
                  exits",
                 reason = displaced.to_string(),
-                remedy = "put the original directory back at its path, and start the member again. That directory has \
-                          all acknowledged writes, and may now be hidden below a mount point"
+                remedy = "put the directory that this member should serve at its path, and start the member again. \
+                          Keep the directory that it had opened: all acknowledged writes are there, and it may now be \
+                          below a mount point"
             );
         }
 

@@ -59,7 +59,7 @@ impl fmt::Display for DesiredError {
             Self::Unlisted { path, urls } => {
                 write!(
                     f,
-                    "{} does not list the running members at {}: list them, or stop them",
+                    "{} does not list the members at {}: list them, or stop those that run",
                     path.display(),
                     urls.join(", ")
                 )

@@ -114,7 +114,7 @@ impl Work {
         reports.running.retain(|(member, _), _| is_member(*member));
 
         PeerWork {
-            do_all_tell: reports.do_all_report,
+            do_all_report: reports.do_all_report,
             full_idle_ms: reports.idle_ms(Kind::Full, now_ms),
             increment_idle_ms: reports.idle_ms(Kind::Increment, now_ms),
         }

@@ -67,7 +67,7 @@ pub enum Plan {
     /// Record durably that no initial member has data, and report that to the peers that ask.
     Agree,
     /// Bootstrap: take an initial member's id, with an empty store.
-    Found,
+    Bootstrap,
     /// Take an initial member's id, with the data of `--restore-from`.
     Restore {
         /// The cluster that the peers already run, if any. The restore must result in this cluster id.

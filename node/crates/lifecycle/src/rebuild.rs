@@ -51,7 +51,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     }
     if let Some(shortage) = locked.dir.shortage_for_rebuild() {
         let finding = "nothing was changed".to_owned();
-        bail!(refusal_text(config, &WaitReason::NoRoom { finding, shortage }));
+        bail!(refusal_text(config, &WaitReason::NoDiskSpace { finding, shortage }));
     }
 
     let peers = poll::poll(&locked.config, QUICK_TIMEOUT)?;

@@ -40,16 +40,16 @@ const SHARING_POLL: Duration = Duration::from_millis(250);
 pub(crate) async fn share_progress(node: Arc<Node>) {
     let (handle, own_id) = (&node.backups.handle, node.header_fields.member_id.0);
     loop {
-        let do_all_tell = node.members.level().require(Feature::BackupProgress).is_ok();
+        let do_all_report = node.members.level().require(Feature::BackupProgress).is_ok();
         if handle.tail.progress().is_none() && !handle.is_waiting() {
-            handle.hear(&[], do_all_tell);
+            handle.hear(&[], do_all_report);
             tokio::time::sleep(SHARING_POLL).await;
             continue;
         }
         let next_round = tokio::time::sleep(SHARING_ROUND);
         let answers = plugin_health::ask_members(&node).await;
         let work = answers.iter().filter_map(|health| health.work).filter(|work| work.member_id != own_id);
-        handle.hear(&Vec::from_iter(work), do_all_tell);
+        handle.hear(&Vec::from_iter(work), do_all_report);
         if handle.tail.progress().is_some() {
             let tails = Vec::from_iter(answers.into_iter().filter_map(|health| health.tail));
             handle.tail.hear(&tails, node.consensus.status().leader);

@@ -84,7 +84,7 @@ pub(crate) struct Situation<'a> {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PeerWork {
     /// True if all members report their progress.
-    pub(crate) do_all_tell: bool,
+    pub(crate) do_all_report: bool,
     /// The time since one was last heard to make progress. `None` if none is running.
     pub(crate) full_idle_ms: Option<u64>,
     pub(crate) increment_idle_ms: Option<u64>,
@@ -334,7 +334,7 @@ impl Situation<'_> {
 
     /// Returns how long a backup may take on a member that reports no progress. Returns 0 if all members report it.
     fn duration_ms(&self, kind: Kind) -> u64 {
-        if self.peer_work.do_all_tell {
+        if self.peer_work.do_all_report {
             return 0;
         }
 
@@ -433,7 +433,7 @@ mod tests {
         let (newest, due) = (backup(), Due { kind: FULL, urgency: Urgency::Scheduled });
         let beside = |full_idle_ms| Situation {
             store_bytes: 20 << 30,
-            peer_work: PeerWork { do_all_tell: true, full_idle_ms, increment_idle_ms: Some(0) },
+            peer_work: PeerWork { do_all_report: true, full_idle_ms, increment_idle_ms: Some(0) },
             ..situation(Some(&newest))
         };
         assert_eq!(beside(None).wait_ms(due), Some(TURN_MS));

@@ -169,7 +169,7 @@ fn plan_beside_other_cluster(situation: &Situation<'_>) -> Option<Plan> {
 fn plan_as_initial_member<'a>(flags: &Flags, clusters: impl IntoIterator<Item = &'a ClusterView>) -> Plan {
     let awaiting = clusters.into_iter().filter(|cluster| cluster.initial_member == InitialSlot::Unstarted);
     let Some(running) = awaiting.max_by_key(|cluster| cluster.has_served) else {
-        return if flags.restores { Plan::Restore { running: None } } else { Plan::Found };
+        return if flags.restores { Plan::Restore { running: None } } else { Plan::Bootstrap };
     };
     let local = flags.initial_member.cluster_id;
     let others = running.history.cluster;
@@ -184,5 +184,5 @@ fn plan_as_initial_member<'a>(flags: &Flags, clusters: impl IntoIterator<Item = 
     if others != local {
         return Plan::Refuse(WaitReason::OtherData { others, local });
     }
-    Plan::Found
+    Plan::Bootstrap
 }

@@ -67,7 +67,7 @@ impl InitialMember {
         });
         self.earlier_poll = Some(std::mem::take(&mut self.poll));
         self.has_agreed |= planned == Plan::Agree;
-        self.has_data = planned == Plan::Found;
+        self.has_data = planned == Plan::Bootstrap;
         planned
     }
 }
@@ -94,7 +94,7 @@ fn run(seed: u64, losses: u32) -> bool {
                 all[own].hear(if is_lost { PeerAnswer::Silent(String::new()) } else { answer });
             }
             _ => {
-                let bootstraps = all[own].step() == Plan::Found;
+                let bootstraps = all[own].step() == Plan::Bootstrap;
                 assert!(!(bootstraps && has_lost_votes), "seed {seed}: initial member {own} has taken its id again");
             }
         }

@@ -32,7 +32,7 @@ pub(super) fn plan(situation: &Situation<'_>, history: Option<&History>, reason:
     }
 
     if let Some(shortage) = situation.shortage {
-        return Plan::Wait(WaitReason::NoRoom { finding: reason, shortage: shortage.clone() });
+        return Plan::Wait(WaitReason::NoDiskSpace { finding: reason, shortage: shortage.clone() });
     }
 
     if !flags.auto_join {

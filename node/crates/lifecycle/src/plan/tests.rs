@@ -140,7 +140,7 @@ fn corrupt_data_is_replaced_only_by_its_own_history_and_with_disk_space_for_both
     assert!(matches!(check(&corrupt(), &AUTO, &[member(history(2))]), Plan::Wait(WaitReason::OtherHistory { .. })));
     let shortage = Shortage { dir: "d".into(), needed_bytes: 2, free_bytes: 1 };
     let cramped = plan_with(&corrupt(), &AUTO, &[member(history(1))], &Backups::None, Some(&shortage));
-    assert!(matches!(cramped, Plan::Wait(WaitReason::NoRoom { .. })));
+    assert!(matches!(cramped, Plan::Wait(WaitReason::NoDiskSpace { .. })));
     assert!(matches!(check(&corrupt(), &PLAIN, &[]), Plan::Refuse(WaitReason::Corrupt { .. })));
     assert!(matches!(
         check(&corrupt(), &Flags { has_others: false, ..AUTO }, &[]),
@@ -161,7 +161,7 @@ fn a_read_error_counts_as_corruption_only_if_it_lasts() {
 fn no_empty_cluster_is_bootstrapped_beside_its_backups() {
     let (all_wait, backups) = ([waiting(true), waiting(true)], Backups::Own(FoundBackups::default()));
     assert_eq!(check(&EMPTY, &AUTO, &all_wait), Plan::Agree);
-    assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Found);
+    assert_eq!(check(&Directory::Empty { has_agreed: true }, &AUTO, &all_wait), Plan::Bootstrap);
     for has_agreed in [false, true] {
         let planned = plan_with(&Directory::Empty { has_agreed }, &AUTO, &all_wait, &backups, None);
         assert!(matches!(planned, Plan::Wait(WaitReason::OwnBackups { .. })));
@@ -192,7 +192,7 @@ fn nobody_bootstraps_a_cluster_beside_a_member_that_lists_it() {
         }
     }
     let unrelated = [PeerAnswer::Member(ClusterView { lists_own_url: false, ..other })];
-    assert_eq!(check(&EMPTY, &PLAIN, &unrelated), Plan::Found);
+    assert_eq!(check(&EMPTY, &PLAIN, &unrelated), Plan::Bootstrap);
     assert!(matches!(check(&EMPTY, &restores, &unrelated), Plan::Refuse(WaitReason::OtherInitialMembers { .. })));
 }
 
@@ -313,7 +313,7 @@ fn in_every_combination_data_is_never_bootstrapped_over_and_no_plan_needs_an_ans
                     .any(|member| member.history.directories == history(1).directories);
                 let has_member = peers(&pair).iter().any(|peer| peer.member().is_some());
                 match planned {
-                    Plan::Agree | Plan::Found | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
+                    Plan::Agree | Plan::Bootstrap | Plan::Restore { .. } => assert!(is_empty && !has_member, "{case}"),
                     Plan::JoinAsAdded | Plan::JoinRestored(_) => assert!(is_empty, "{case}"),
                     _ if *directory == Directory::Dropped(own()) && !force_new => {
                         assert_eq!(planned, Plan::Wait(WaitReason::Dropped), "{case}");

@@ -89,7 +89,7 @@ pub enum WaitReason {
         cluster: ClusterId,
     },
     /// The disk has no space for the cluster's data beside the data that a rebuild sets aside.
-    NoRoom {
+    NoDiskSpace {
         finding: String,
         shortage: Shortage,
     },
@@ -249,7 +249,7 @@ impl WaitReason {
                 "another cluster, {cluster}, also has a quorum and lists this member's peer URL, as its member at \
                  {url} reports. This is a split brain: both sides take writes"
             ),
-            Self::NoRoom { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
+            Self::NoDiskSpace { finding, shortage: Shortage { dir, needed_bytes, free_bytes } } => format!(
                 "{finding}; there is not enough disk space for a rebuild, which keeps the old data: it needs {} MiB \
                  in {dir}, and {} MiB are free",
                 needed_bytes.div_ceil(1 << 20),
@@ -383,7 +383,7 @@ impl WaitReason {
                  this side is right, stop the other side, and this member then starts. Otherwise stop this member, \
                  and run {REBUILD}, which sets its data aside"
             ),
-            Self::NoRoom { .. } => format!(
+            Self::NoDiskSpace { .. } => format!(
                 "enlarge the disk. Or stop the member, move {dir} and any --wal-dir to another disk, and start the \
                  member again"
             ),

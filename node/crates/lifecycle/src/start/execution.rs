@@ -73,7 +73,7 @@ impl Start<'_> {
                 Ok(Step::Acted)
             }
             Plan::Rebuild(planned) => self.rebuild(planned, inspection, peers),
-            Plan::Found | Plan::Restore { .. } | Plan::JoinAsAdded | Plan::JoinRestored(_) => {
+            Plan::Bootstrap | Plan::Restore { .. } | Plan::JoinAsAdded | Plan::JoinRestored(_) => {
                 self.make_first_data(config, &plan, peers)?;
                 Ok(Step::Acted)
             }

@@ -134,7 +134,7 @@ fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: Memb
 
     match plan {
         Plan::JoinRestored(_) => open::record_initial_member(config, dir)?,
-        Plan::Found if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
+        Plan::Bootstrap if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
         _ => {}
     }
     if config.cluster.force_new {

@@ -88,7 +88,7 @@ impl World {
     /// Returns whether any member has waited for disk space.
     fn enlarge_disks(&mut self, reporting: &[usize]) -> bool {
         let waits = |number: &usize| {
-            matches!(self.recovery.machines[*number].wait_reason, Some(WaitReason::NoRoom { .. }))
+            matches!(self.recovery.machines[*number].wait_reason, Some(WaitReason::NoDiskSpace { .. }))
                 || (self.process_at(*number).is_some() && self.wants_rebuild(*number))
         };
         let full =

@@ -41,7 +41,7 @@ impl World {
     /// `kuorum member rebuild`, after `member add` if the cluster does not list the machine.
     pub(super) fn rebuild_on_command(&mut self, number: usize) {
         if let Some(shortage) = self.shortage(number) {
-            return self.block(number, WaitReason::NoRoom { finding: String::new(), shortage });
+            return self.block(number, WaitReason::NoDiskSpace { finding: String::new(), shortage });
         }
         let peers = self.poll(number);
         if peers.iter().filter_map(|peer| peer.member()).any(|cluster| !cluster.lists_own_url) {

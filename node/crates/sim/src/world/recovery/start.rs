@@ -73,13 +73,14 @@ impl World {
             force: &ForceAttempt::default(),
         });
         let is_beside_backups = has_backups && flags.auto_join && peers.iter().all(|peer| peer.member().is_none());
-        if plan == Plan::Found && is_beside_backups {
+        if plan == Plan::Bootstrap && is_beside_backups {
             return Err(format!("machine {} bootstraps an empty cluster beside its backups", initial_member(number)));
         }
         check_stays_away(&plan, &directory, &flags, &peers)?;
         let lists_it =
             |cluster: &ClusterView| cluster.lists_own_url && cluster.initial_member != InitialSlot::Unstarted;
-        if matches!(plan, Plan::Found | Plan::Restore { .. }) && peers.iter().filter_map(Peer::member).any(lists_it) {
+        if matches!(plan, Plan::Bootstrap | Plan::Restore { .. }) && peers.iter().filter_map(Peer::member).any(lists_it)
+        {
             return Err(format!(
                 "machine {} bootstraps a cluster beside a member that lists it",
                 initial_member(number)
@@ -255,7 +256,7 @@ impl World {
                 self.count_at(number, "plan: agree");
                 self.machine(number).volume.has_agreed = true;
             }
-            Plan::Found => self.found(number)?,
+            Plan::Bootstrap => self.found(number)?,
             Plan::Restore { running } => self.restore(number, running)?,
             Plan::JoinRestored(cluster_id) => {
                 self.count_at(number, "plan: join a restored cluster");
@@ -428,7 +429,7 @@ fn label(wait_reason: &WaitReason) -> &'static str {
         WaitReason::SecondCluster { .. } => "wait reason: second cluster",
         WaitReason::ListedElsewhere { .. } => "wait reason: listed elsewhere",
         WaitReason::Fork { .. } => "wait reason: fork",
-        WaitReason::NoRoom { .. } => "wait reason: no disk space",
+        WaitReason::NoDiskSpace { .. } => "wait reason: no disk space",
         WaitReason::Unreadable { .. } => "wait reason: unreadable",
         WaitReason::Corrupt { .. } | WaitReason::CorruptAlone { .. } => "wait reason: corrupt",
         WaitReason::AlreadyBootstrapped(_) => "wait reason: already bootstrapped",

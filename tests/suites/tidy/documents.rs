@@ -1,4 +1,4 @@
-//! Rules about the documentation. Links must lead somewhere, also those that a release has published.
+//! Rules about the documentation. Links must lead somewhere, also those that a release prints.
 
 use std::path::{Path, PathBuf};
 
@@ -31,10 +31,10 @@ fn text_of(page: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// The targets of a line's links. Code between backticks has no links.
 fn links_of(line: &str) -> impl Iterator<Item = &str> {
-    // Every other piece is code. The name of a link may be code, but its target never is, so the target stands in a
-    // piece of text.
-    let pieces = line.split('`').step_by(2);
-    pieces.flat_map(|piece| piece.split("](").skip(1).filter_map(|rest| rest.split(')').next()))
+    // Every other part is code. The name of a link may be code, but its target never is, so the target stands in a
+    // part that is text.
+    let texts = line.split('`').step_by(2);
+    texts.flat_map(|text| text.split("](").skip(1).filter_map(|rest| rest.split(')').next()))
 }
 
 /// The anchor that GitHub gives to a heading.
@@ -60,7 +60,7 @@ pub(crate) fn problem_of(from: &Path, link: &str) -> Option<String> {
     let page = std::fs::read_to_string(&path).unwrap_or_default();
     let mut headings = text_of(&page).filter(|(_, line)| line.starts_with('#'));
     let is_there = headings.any(|(_, line)| anchor_of(line.trim_start_matches('#')) == anchor)
-        // A section that has moved leaves such a mark, beside a link to its new place.
+        // An anchor that a release prints stays as such a tag, if its section is moved or renamed.
         || page.contains(&format!("<a id=\"{anchor}\"></a>"));
     (!is_there).then(|| format!("{} has no heading #{anchor}", path.display()))
 }
@@ -81,15 +81,42 @@ fn every_link_leads_somewhere() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
+/// Returns the links into the manual that releases print, each as `PAGE#ANCHOR` from the root of the repository.
+fn links_of_releases() -> Vec<String> {
+    let list = std::fs::read_to_string(workspace().join("tests/data/golden/links.txt")).unwrap();
+    let mut links = Vec::new();
+    for line in list.lines() {
+        let (page, anchors) = line.split_once(' ').unwrap();
+        links.extend(anchors.split(' ').map(|anchor| format!("{page}#{anchor}")));
+    }
+    links
+}
+
 #[test]
 fn the_links_of_earlier_releases_lead_somewhere() {
-    let list = std::fs::read_to_string(workspace().join("tests/data/golden/links.txt")).unwrap();
+    let links = links_of_releases();
+    assert!(links.len() > 60, "the list has {} links", links.len());
+
     let front = workspace().join("README.md");
-    let mut problems = Vec::new();
-    for (page, anchors) in list.lines().map(|line| line.split_once(' ').unwrap()) {
-        problems.extend(anchors.split(' ').filter_map(|anchor| problem_of(&front, &format!("{page}#{anchor}"))));
+    let problems: Vec<String> = links.iter().filter_map(|link| problem_of(&front, link)).collect();
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn an_old_anchor_stays_only_if_a_release_prints_it() {
+    let links = links_of_releases();
+    let mut pages = Vec::new();
+    pages_below(&workspace().join("node/docs"), &mut pages);
+
+    for page in &pages {
+        let text = std::fs::read_to_string(page).unwrap();
+        let name = page.strip_prefix(workspace()).unwrap().display();
+        for rest in text.split("<a id=\"").skip(1) {
+            let (anchor, _) = rest.split_once('"').unwrap();
+            let link = format!("{name}#{anchor}");
+            assert!(links.contains(&link), "no release prints {link}: remove its tag");
+        }
     }
-    assert!(list.lines().count() > 30 && problems.is_empty(), "{}", problems.join("\n"));
 }
 
 #[test]

@@ -93,7 +93,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "Two days of backups are not verified: the members' logs tell why"
+              summary: "Two days of backups are not verified: the members' logs say why"
               runbook_url: node/docs/backup-and-restore.md#verify-backups
       - alertname: KuorumAuditLinesLost
         eval_time: 5m
@@ -113,7 +113,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: warning}
             exp_annotations:
-              summary: "Backups of m0 fail: kuorum backup list tells why"
+              summary: "Backups of m0 fail: kuorum backup list says why"
               runbook_url: node/docs/backup-and-restore.md#troubleshoot-backups
   - name: the backups of one cluster do not count for another
     interval: 1m
@@ -194,7 +194,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: a, severity: warning}
             exp_annotations:
-              summary: "The backups are behind: none has the writes of the last 3m 0s"
+              summary: "The backups are behind: no backup has the writes of the last 3m 0s"
               runbook_url: node/docs/troubleshooting.md#backup-behind
   - name: a standby that lags, as a voter sees it
     interval: 1m
@@ -266,7 +266,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
-              summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"
+              summary: "Some revisions can't be restored from the backups of m0: kuorum backup list says which"
               runbook_url: node/docs/reference/backups.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
@@ -285,7 +285,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
-              summary: "Some revisions can't be restored from the backups of m0: kuorum backup list tells which"
+              summary: "Some revisions can't be restored from the backups of m0: kuorum backup list says which"
               runbook_url: node/docs/reference/backups.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
@@ -301,7 +301,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, plugin: guard, severity: warning}
             exp_annotations:
-              summary: "Plugin guard keeps failing on m0: kuorum plugin inspect tells why"
+              summary: "Plugin guard keeps failing on m0: kuorum plugin inspect says why"
               runbook_url: node/docs/plugins.md#monitor-a-plugin
   - name: a policy that fails
     interval: 1m
@@ -316,7 +316,7 @@ tests:
             exp_annotations:
               summary: "Plugin week fails (compaction): week.js:6"
               runbook_url: node/docs/troubleshooting.md#plugin
-  - name: damaged and repaired values
+  - name: corrupt and repaired values
     interval: 1m
     input_series:
       - {series: 'kuorum_disk_damaged_values{job="kuorum", cluster="a", instance="m0"}', values: 2x9}
@@ -329,15 +329,15 @@ tests:
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: critical}
             exp_annotations:
-              summary: "m0 has damaged values that no member repairs: kuorum status names their keys"
+              summary: "m0 has corrupt values that no member repairs: kuorum status names their keys"
               runbook_url: node/docs/troubleshooting.md#data-corrupt
       - alertname: KuorumValuesRepaired
         eval_time: 8m
         exp_alerts:
           - exp_labels: {job: kuorum, cluster: b, instance: m0, severity: warning}
             exp_annotations:
-              summary: "m0 has repaired damaged values: check its disk"
-              runbook_url: node/docs/reference/recovery.md#repair-of-damaged-values
+              summary: "m0 has repaired corrupt values: check its disk"
+              runbook_url: node/docs/reference/recovery.md#repair-of-corrupt-values
   - name: a member that is cut off is no lost quorum
     interval: 1m
     input_series:
@@ -350,7 +350,7 @@ tests:
         exp_alerts:
           - exp_labels: {code: no-quorum, cluster: a, severity: critical}
             exp_annotations:
-              summary: "No member reaches a quorum: kuorum status tells what to do"
+              summary: "No member reaches a quorum: kuorum status says what to do"
               runbook_url: node/docs/troubleshooting.md#no-quorum
   - name: data that was set aside, unless it is still being compared
     interval: 1m
@@ -364,7 +364,7 @@ tests:
         exp_alerts:
           - exp_labels: {code: set-aside, cluster: a, severity: warning}
             exp_annotations:
-              summary: "A member has set aside data that the cluster may lack: kuorum status names it"
+              summary: "A member has set aside data that the cluster may not have: kuorum status names it"
               runbook_url: node/docs/troubleshooting.md#set-aside
   - name: a disk that fills
     interval: 1m

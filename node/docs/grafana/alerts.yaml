@@ -1,4 +1,4 @@
-# Rules for Prometheus that tell when somebody should look at a cluster. Change the bounds as you need them.
+# Rules for Prometheus that fire when somebody should look at a cluster. Change the bounds as you need them.
 #
 # They expect that /metrics of every member is scraped, by a job of any name, and they leave an etcd alone. Members are of one
 # cluster if their targets differ only in the labels instance and pod. So give each cluster its own job, or a label such as cluster.
@@ -10,7 +10,7 @@
 groups:
   - name: kuorum
     rules:
-      # The targets that answer as Kuorum. If a site keeps only etcd's metrics, the job's name must tell. Only etcd has go_info.
+      # The targets that answer as Kuorum. If a site keeps only etcd's metrics, the job's name must show it. Only etcd has go_info.
       - record: kuorum:serving
         expr: |
           group by (job, cluster, instance) (kuorum_problem)
@@ -26,7 +26,7 @@ groups:
           or (up{job!~".*kuorum.*"} == 1) * 0 and ignoring (instance, pod) last_over_time(kuorum:target[1d])
           # It has answered before.
           or last_over_time(kuorum:target[1d]) and up
-          # It has never answered, like a pod at a new address. Its job's name tells, or the other targets of its cluster do.
+          # It has never answered, like a pod at a new address. Its job's name decides, or the other targets of its cluster do.
           or up{job=~".*kuorum.*"} * 0 + 1
           or up * 0 + 1 and ignoring (instance, pod) last_over_time(kuorum:target[1d]) == 1
             unless ignoring (instance, pod) (up == 1 unless on (job, cluster, instance) kuorum:serving)
@@ -92,7 +92,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has damaged values that no member repairs: kuorum status names their keys"
+          summary: "{{ $labels.instance }} has corrupt values that no member repairs: kuorum status names their keys"
           runbook_url: node/docs/troubleshooting.md#data-corrupt
       - alert: KuorumValuesRepaired
         # The scrub runs right after a start, before the counter was scraped at 0. The second part sees that.
@@ -100,14 +100,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has repaired damaged values: check its disk"
-          runbook_url: node/docs/reference/recovery.md#repair-of-damaged-values
+          summary: "{{ $labels.instance }} has repaired corrupt values: check its disk"
+          runbook_url: node/docs/reference/recovery.md#repair-of-corrupt-values
       - alert: KuorumBackupsFail
         expr: increase(kuorum_backup_failures_total[1h]) > 3
         labels:
           severity: warning
         annotations:
-          summary: "Backups of {{ $labels.instance }} fail: kuorum backup list tells why"
+          summary: "Backups of {{ $labels.instance }} fail: kuorum backup list says why"
           runbook_url: node/docs/backup-and-restore.md#troubleshoot-backups
       - alert: KuorumBackupsBehind
         # The value is the age. The second part adds the verdict of kuorum status, should the gauges be dropped.
@@ -116,7 +116,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The backups are behind{{ if gt $value 0.0 }}: none has the writes of the last {{ $value | humanizeDuration }}{{ end }}"
+          summary: "The backups are behind{{ if gt $value 0.0 }}: no backup has the writes of the last {{ $value | humanizeDuration }}{{ end }}"
           runbook_url: node/docs/troubleshooting.md#backup-behind
       - alert: KuorumBackupTail
         expr: kuorum_problem{code="backup-tail"} > 1
@@ -124,7 +124,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The target fails or loses pieces of the backup tail of {{ $labels.instance }}: kuorum status tells why"
+          summary: "The backup target refuses or loses tail segments of {{ $labels.instance }}: kuorum status says why"
           runbook_url: node/docs/troubleshooting.md#backup-tail
       - alert: KuorumBackupOld
         # A store without changes needs no new one.
@@ -157,7 +157,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Two days of backups are not verified: the members' logs tell why"
+          summary: "Two days of backups are not verified: the members' logs say why"
           runbook_url: node/docs/backup-and-restore.md#verify-backups
       - alert: KuorumAuditLinesLost
         expr: increase(kuorum_audit_lines_lost_total[1h]) > 0
@@ -178,14 +178,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} was forced or rolled back, and lacks writes that the backups have: see kuorum status"
+          summary: "{{ $labels.instance }} was forced or rolled back, and is missing writes that the backups have: see kuorum status"
           runbook_url: node/docs/troubleshooting.md#backup-ahead
       - alert: KuorumEarlierHistory
         expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) > 1
         labels:
           severity: critical
         annotations:
-          summary: "The cluster was founded anew, and lacks the data in its own earlier backups: kuorum status tells how to restore them"
+          summary: "The cluster was bootstrapped again, and does not have the data in its own earlier backups: kuorum status says how to restore them"
           runbook_url: node/docs/troubleshooting.md#earlier-history
       - alert: KuorumBackupGap
         # A gap is often found right after a restart, before the counter was scraped at 0. The second part sees that.
@@ -193,7 +193,7 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "Some revisions can't be restored from the backups of {{ $labels.instance }}: kuorum backup list tells which"
+          summary: "Some revisions can't be restored from the backups of {{ $labels.instance }}: kuorum backup list says which"
           runbook_url: node/docs/reference/backups.md#gaps
       - alert: KuorumPluginFails
         expr: plugin_quarantined == 1
@@ -201,7 +201,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Plugin {{ $labels.plugin }} keeps failing on {{ $labels.instance }}: kuorum plugin inspect tells why"
+          summary: "Plugin {{ $labels.plugin }} keeps failing on {{ $labels.instance }}: kuorum plugin inspect says why"
           runbook_url: node/docs/plugins.md#monitor-a-plugin
       - alert: KuorumPolicyFails
         # Every member exports the failures of all.
@@ -218,7 +218,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No member reaches a quorum: kuorum status tells what to do"
+          summary: "No member reaches a quorum: kuorum status says what to do"
           runbook_url: node/docs/troubleshooting.md#no-quorum
       - alert: KuorumStalled
         expr: max without (instance, pod) (kuorum_problem{code="stalled"}) > 1
@@ -226,7 +226,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "No write commits: kuorum status tells why"
+          summary: "No write commits: kuorum status says why"
           runbook_url: node/docs/troubleshooting.md#stalled
       - alert: KuorumNoSpace
         expr: max without (instance, pod) (kuorum_problem{code="alarm-nospace"}) > 1
@@ -261,14 +261,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A member has set aside data that the cluster may lack: kuorum status names it"
+          summary: "A member has set aside data that the cluster may not have: kuorum status names it"
           runbook_url: node/docs/troubleshooting.md#set-aside
       - alert: KuorumDataSetAside
         expr: max without (instance, pod) (kuorum_problem{code="set-aside"}) > 2
         labels:
           severity: critical
         annotations:
-          summary: "A member has set aside writes that the cluster lacks: kuorum status names it"
+          summary: "A member has set aside writes that the cluster does not have: kuorum status names it"
           runbook_url: node/docs/troubleshooting.md#set-aside
       - alert: KuorumAlarm
         expr: max without (instance, pod) (kuorum_problem{code="alarm"}) > 1
@@ -305,7 +305,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A peer can't dial {{ $labels.instance }}, which is a member only over its own connections"
+          summary: "A peer can't dial {{ $labels.instance }}, which stays a member only by dialling out: check its peer port"
           runbook_url: node/docs/troubleshooting.md#peer-blocked
       - alert: KuorumMemberUnreachable
         expr: max without (instance, pod) (kuorum_problem{code="member-unreachable"}) > 1
@@ -321,7 +321,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A member runs, but waits: kuorum status tells why"
+          summary: "A member runs, but waits: kuorum status says why"
           runbook_url: node/docs/troubleshooting.md#member-waiting
       - alert: KuorumTwoVoters
         expr: max without (instance, pod) (kuorum_problem{code="two-voters"}) > 1
@@ -369,7 +369,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} is over 5,000 entries behind"
+          summary: "{{ $labels.instance }} is over 5,000 Raft entries behind"
           runbook_url: node/docs/troubleshooting.md#lag
       - alert: KuorumMemberRunsEtcd
         expr: max without (instance, pod) (kuorum_problem{code="runs-etcd"}) > 1
@@ -385,7 +385,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The quota plugin warns: kuorum quota show tells why"
+          summary: "The quota plugin warns: kuorum quota show says why"
           runbook_url: node/docs/troubleshooting.md#quota-warning
       - alert: KuorumWatchLag
         expr: kuorum_problem{code="watch-lag"} > 1
@@ -393,7 +393,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Watchers of {{ $labels.instance }} lag: kuorum top tells whose they are"
+          summary: "Watchers of {{ $labels.instance }} lag: kuorum top lists their clients"
           runbook_url: node/docs/troubleshooting.md#watch-lag
       - alert: KuorumCertificateExpires
         expr: kuorum_problem{code="certificate-ending"} > 1
@@ -415,7 +415,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} takes no new backup: kuorum status tells why"
+          summary: "{{ $labels.instance }} takes no new backup: kuorum status says why"
           runbook_url: node/docs/troubleshooting.md#backup-failed
       - alert: KuorumPolicyNotInForce
         expr: kuorum_problem{code="plugin"} > 1

@@ -1,4 +1,4 @@
-# Tests of how alerts.yaml tells Kuorum from other programs, and of what pages: `make alerts`.
+# Tests of how alerts.yaml distinguishes Kuorum from other programs, and of what pages: `make alerts`.
 # kuorum_problem stands for the metrics that only Kuorum has, and go_info for those that only etcd has.
 rule_files: [alerts.yaml]
 evaluation_interval: 1m

@@ -50,7 +50,7 @@
 {{- end }}
 {{- end }}
 
-{{/* Changes exactly when an upgrade restarts the pods. Each member tells it, so that a job can see the end of the rollout. */}}
+{{/* Changes exactly when an upgrade restarts the pods. Each member reports it, so that a job can see the end of the rollout. */}}
 {{- define "kuorum.podChecksum" -}}
 {{ list (include "kuorum.podTemplate" (list . "") | fromYaml) (omit (default dict .Values.restore) "activate") | toJson | sha256sum }}
 {{- end }}

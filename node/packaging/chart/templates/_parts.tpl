@@ -3,7 +3,7 @@
 {{ include "kuorum.instance" . }}{{ if not (or .Values.nameOverride (contains "kuorum" .Release.Name)) }}-kuorum{{ end }}
 {{- end }}
 
-{{/* Tells the clusters of a namespace apart. */}}
+{{/* Distinguishes the clusters of a namespace. */}}
 {{- define "kuorum.instance" -}}
 {{ .Release.Name }}{{ with .Values.nameOverride }}-{{ . }}{{ end }}
 {{- end }}

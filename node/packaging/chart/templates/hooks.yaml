@@ -71,19 +71,19 @@ such job: if that timed out, Helm would leave the release pending, and refuse th
 {{- $pod := printf "%s-%d" $name $index }}
 {{- $pods = append $pods (dict "name" $pod "client_url" (printf "%s://%s.%s:2379" (include "kuorum.scheme" $) $pod (include "kuorum.domain" $))) }}
 {{- end }}
-{{- $founds := not (or $isFormed .Values.standby) }}
-{{- $restores := and $founds (not (empty .Values.restore)) }}
+{{- $bootstraps := not (or $isFormed .Values.standby) }}
+{{- $restores := and $bootstraps (not (empty .Values.restore)) }}
 {{- $rollout := dict "namespace" .Release.Namespace "checksum" (include "kuorum.podChecksum" .) "pods" $pods "restores" $restores }}
-{{- $args := ternary (list "quota" "show") (list "version") $founds }}
+{{- $args := ternary (list "quota" "show") (list "version") $bootstraps }}
 ---
 {{ include "kuorum.job" (dict "root" . "name" "serves" "hooks" $afterChange "weight" 0 "retries" $retries "args" $args "rollout" $rollout) }}
 {{- end }}
 
-{{- /* A standby founds nothing, and refuses the commands of the jobs below. */}}
+{{- /* A standby bootstraps no cluster, and refuses the commands of the jobs below. */}}
 {{- if not .Values.standby }}
 
 {{- /*
-If every volume is lost, nothing tells the members that they had a cluster. So once the cluster serves, a ConfigMap forbids founding.
+If every volume is lost, the members do not know that they had a cluster. So once the cluster serves, a ConfigMap forbids a bootstrap.
 As a hook it outlives the release, like the volumes. kubectl would create it at once, and no cluster would ever form.
 */}}
 {{- if and $isConnected (not $isFormed) }}

@@ -58,7 +58,7 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 
 {{- /* For a dependency, the install may be an upgrade that enables it. New claims could keep retained volumes from being bound. */}}
 {{- if and $isFormed (not $set) (not $claims) }}
-{{- fail (printf "a cluster of this name has run before, and none of its claims data-%s-N is left: bring its volumes back. To restore it or to found an empty one instead, first run: kubectl delete -n %s configmap %s-formed" $name $namespace $name) }}
+{{- fail (printf "a cluster of this name has run before, and none of its claims data-%s-N is left: bring its volumes back. To restore it or to bootstrap an empty one instead, first run: kubectl delete -n %s configmap %s-formed" $name $namespace $name) }}
 {{- end }}
 
 {{- if and $isFormed $restore }}

@@ -7,7 +7,8 @@
 //!
 //! A tail segment is a small object with the next blocks of the spool. Its upload needs no listing, and waits for no
 //! other work. Tail segments are not in the catalog, and are never merged: the next increment has the same entries,
-//! and they are then removed. A restore replays the [segments](crate::history::segments) that continue the newest backup.
+//! and they are then removed. A restore replays the [segments](crate::history::segments) that continue the newest
+//! backup.
 //!
 //! One member uploads at a time, in its [turn](crate::decision::tail_turn). The `backup` thread reports to the
 //! uploader where the backups end, and checks the tail's [`continuity`].

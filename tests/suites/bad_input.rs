@@ -6,6 +6,7 @@
 //! `copies` saves, copies and restores stores on small volumes, and `salvage` saves corrupt ones.
 //! `slow_lists` has clients that stall beside a compaction, and `fair_shares` one with many connections.
 //! `long_lists` has requests that are far larger once they are decoded.
+//! `mistakes` compares the whole output of the most likely mistakes with golden files.
 
 mod connections;
 mod copies;
@@ -13,6 +14,7 @@ mod fair_shares;
 mod full_disk;
 mod greedy;
 mod long_lists;
+mod mistakes;
 mod requests;
 mod salvage;
 mod secured;

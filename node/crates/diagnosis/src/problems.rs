@@ -151,8 +151,12 @@ fn find_even_voters(remedies: &Remedies<'_>) -> Option<Problem> {
     }
 
     let text = format!("the cluster has {count} voters, and tolerates no more failures than with {}", count - 1);
-    let advice = "unless a member is being replaced, add or remove a voter; if a member in a second site should not \
-        vote, start it with --standby: see \"Add a standby\" in the manual";
+    let rebuild = Command::MemberRebuild { flags: &[] };
+    let advice = format!(
+        "unless a member is being replaced, add or remove a voter. If a voter in a second site should not vote, make \
+         it a standby while all other voters run: stop it, run `{rebuild}` with its usual flags and --standby, and \
+         start it with the same flags. A restart with --standby alone leaves it a voter"
+    );
     Some(problem(Warning, ProblemCode::EvenVoters, text, advice))
 }
 

@@ -167,7 +167,7 @@ impl MemberDir {
     /// Records corruption for the next start. If that fails, the corruption is found again.
     pub fn mark_corrupt(&self, finding: &str) {
         if let Err(error) = self.write(Marker::Corrupt, format!("{}\n", pinned::with_names(finding))) {
-            warn!("the corruption can't be recorded for the next start", error = error.to_string());
+            warn!("the corruption can't be recorded for the next start; check the disk", error = error.to_string());
         }
     }
 
@@ -179,7 +179,10 @@ impl MemberDir {
             LogConflict::Fork(leader) => leader.to_string(),
         };
         if let Err(error) = self.write(Marker::Conflict, text) {
-            warn!("the conflict with the leader can't be recorded for the next start", error = error.to_string());
+            warn!(
+                "the conflict with the leader can't be recorded for the next start; check the disk",
+                error = error.to_string()
+            );
         }
     }
 

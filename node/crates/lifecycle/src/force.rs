@@ -296,6 +296,9 @@ fn bumped(revision: Revision, bump: u64) -> Result<Revision> {
     }
     match revision.0.checked_add_unsigned(bump) {
         Some(higher) if Revision(higher) <= Revision::RESTORED_MAX => Ok(Revision(higher)),
-        Some(_) | None => bail!("--bump-revision is too large: too few revisions would be left for writes"),
+        Some(_) | None => bail!(
+            "--bump-revision is too large: too few revisions would be left for writes. Give a smaller value than \
+             {bump}"
+        ),
     }
 }

@@ -90,9 +90,12 @@ async fn people_get_tables_and_refusals_in_words() {
 
     let refusals = [
         (&["rollback", "guard"][..], "kuorum plugin rollback: plugin guard has no revision to go back to"),
-        (&["shadow", "q"], "kuorum plugin shadow: there is no plugin q"),
-        (&["activate", "guard", "--revision", "7"], "kuorum plugin activate: plugin guard has no revision 7"),
-        (&["tail", "q"], "kuorum plugin tail: there is no plugin q"),
+        (&["shadow", "q"], "kuorum plugin shadow: there is no plugin q; `kuorum plugin list` shows what is loaded"),
+        (
+            &["activate", "guard", "--revision", "7"],
+            "kuorum plugin activate: plugin guard has no revision 7; `kuorum plugin list` shows what is loaded",
+        ),
+        (&["tail", "q"], "kuorum plugin tail: there is no plugin q; `kuorum plugin list` shows what is loaded"),
     ];
     for (words, refusal) in refusals {
         assert_eq!(ask(member, words).refusal(), refusal);

@@ -68,7 +68,7 @@ async fn a_plugin_is_loaded_watched_enforced_replaced_taken_back_and_removed() {
     assert_eq!(ask(&cluster.members[0], &["list"]).json()["plugins"], json!([]));
     assert_eq!(
         ask(&cluster.members[0], &["inspect", "guard"]).refusal(),
-        "kuorum plugin inspect: there is no plugin guard"
+        "kuorum plugin inspect: there is no plugin guard; `kuorum plugin list` shows what is loaded"
     );
     assert_eq!(cluster.aligned().await, before, "plugins change neither revision nor hash of the keys");
 }

@@ -69,6 +69,18 @@ impl fmt::Display for NoLogin {
 
 impl std::error::Error for NoLogin {}
 
+/// The message of a status with the code `NotFound`. The command knows what it asked for, so it adds the next step.
+#[derive(Debug)]
+pub struct NotFound(String);
+
+impl fmt::Display for NotFound {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for NotFound {}
+
 /// A member, and whether it serves.
 impl Candidate for (MemberConnection, bool) {
     fn is_good(&self) -> bool {
@@ -308,6 +320,7 @@ impl MemberConnection {
                      member with --endpoints"
                 )
             }
+            Code::NotFound if !message.is_empty() => NotFound(message.to_owned()).into(),
             _ if !message.is_empty() => anyhow!("{message}{}", advice(message, || self.certificate_user())),
             Code::Unimplemented => anyhow!("the member does not support plugins"),
             code => anyhow!("{code}"),

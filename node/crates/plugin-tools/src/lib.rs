@@ -33,12 +33,21 @@ mod view;
 
 use std::process::ExitCode;
 
+use anyhow::anyhow;
+use kuorum_base::command::Command;
 use kuorum_client::block_on;
+use kuorum_client::connection::NotFound;
 use kuorum_policy_file::builtin;
+use kuorum_state::policy::plugins::PluginChangeError;
 
 use self::arguments::{PluginArgs, PluginCommand};
+
 /// Runs a `plugin` command. The caller must print an error. With an exit code, the command has printed everything.
-pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCode> {
+pub fn execute(args: PluginArgs) -> anyhow::Result<ExitCode> {
+    dispatch(args).map_err(explain_not_found)
+}
+
+fn dispatch(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCode> {
     let done = match command {
         PluginCommand::New(new) => new::create(output, &new),
         PluginCommand::Build(build) => build::build(output, &build),
@@ -76,4 +85,16 @@ pub fn execute(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<Exi
         PluginCommand::Record(on) => block_on(record::record(&on.cluster.resolve()?, output, &on.args)),
     };
     done.map(|()| ExitCode::SUCCESS)
+}
+
+/// Adds the next step to the error for an unknown plugin or revision, whether a member or the command has found it.
+fn explain_not_found(error: anyhow::Error) -> anyhow::Error {
+    let is_foreseen = matches!(
+        error.downcast_ref::<PluginChangeError>(),
+        Some(PluginChangeError::NoPlugin(_) | PluginChangeError::NoRevision { .. })
+    );
+    if !is_foreseen && !error.is::<NotFound>() {
+        return error;
+    }
+    anyhow!("{error:#}; `{}` shows what is loaded", Command::PluginList)
 }

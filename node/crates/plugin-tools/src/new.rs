@@ -213,7 +213,7 @@ fn for_rust(NewArgs { name, kind, sdk, .. }: &NewArgs, path: &Path) -> Result<(P
 fn refuse_non_empty(path: &Path) -> Result<()> {
     match fs::read_dir(path).map(|mut entries| entries.next().is_none()) {
         Ok(true) => Ok(()),
-        Ok(false) => bail!("{} exists and is not empty", path.display()),
+        Ok(false) => bail!("{} exists and is not empty: name another directory with --path", path.display()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).with_context(|| path.display().to_string()),
     }
@@ -349,7 +349,8 @@ mod tests {
         }
         fs::create_dir(&path).unwrap();
         fs::write(path.join("x"), "").unwrap();
-        assert!(refusal(&new("a", PolicyKind::Quota, &path)).ends_with("exists and is not empty"));
+        let occupied = refusal(&new("a", PolicyKind::Quota, &path));
+        assert!(occupied.ends_with("exists and is not empty: name another directory with --path"), "{occupied}");
         fs::remove_file(path.join("x")).unwrap();
         let wrong = NewArgs { sdk: Some(path.clone()), ..new("a", PolicyKind::Quota, &path) };
         assert!(refusal(&wrong).starts_with("--sdk: "));

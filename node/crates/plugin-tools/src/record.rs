@@ -127,7 +127,8 @@ impl MemberStream<'_> {
                     Ok(Some(records)) => return Ok(records),
                     Err(status) if is_auth_error(&status) => {
                         let again = open(self.members, endpoint, self.request).await;
-                        self.stream = Some(again.context("the recording ends early, with the rights of its user")?);
+                        let ended = "the recording ends early: the login is no longer valid, and a new one failed";
+                        self.stream = Some(again.context(ended)?);
                         output::say(&format!(
                             "logged in again at {endpoint}; requests during the login may be missing"
                         ));

@@ -163,7 +163,8 @@ impl RecordingReader {
     }
 
     fn corrupt<T>(&self) -> Result<T> {
-        bail!("{} is corrupt at byte {}: checksum mismatch", self.path.display(), self.offset)
+        let (path, offset) = (self.path.display(), self.offset);
+        bail!("{path} is corrupt at byte {offset}: checksum mismatch; copy the file again, or make a new recording")
     }
 }
 

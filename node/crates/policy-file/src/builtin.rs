@@ -42,8 +42,12 @@ pub fn find(name: &str) -> Result<Builtin> {
 
 /// Returns a remark for an unreadable file that has the name of a built-in plugin. Otherwise empty.
 pub fn hint(path: &Path) -> String {
-    let builtin = path.to_str().and_then(|path| find(path.trim_end_matches(".wasm")).ok());
-    builtin.map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name())).unwrap_or_default()
+    namesake(path).map(|builtin| format!(" (the built-in plugin is {SCHEME}{})", builtin.name())).unwrap_or_default()
+}
+
+/// Returns the built-in plugin that has the name of a file.
+pub(crate) fn namesake(path: &Path) -> Option<Builtin> {
+    find(path.to_str()?.trim_end_matches(".wasm")).ok()
 }
 
 /// Adds the way to sign a built-in plugin to a member's refusal of an unsigned one.
@@ -127,7 +131,9 @@ mod tests {
             assert!(refusal(unknown).contains("; there are admission-guard, "), "{}", refusal(unknown));
         }
         for file in ["backup-s3", "backup-s3.wasm"] {
-            assert!(refusal(file).contains("(the built-in plugin is builtin:backup-s3)"), "{}", refusal(file));
+            let refusal = refusal(file);
+            assert!(refusal.starts_with(&format!("component {file}: No such file")), "{refusal}");
+            assert!(refusal.ends_with("; for the built-in plugin, write builtin:backup-s3"), "{refusal}");
         }
         assert!(refusal("./builtin:backup-s3").starts_with("component ./builtin:backup-s3: No such file"));
     }

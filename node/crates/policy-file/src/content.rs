@@ -15,6 +15,9 @@ use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATU
 use super::registry::{self, Reference};
 use super::{builtin, wildcard};
 
+/// The next step for an inline configuration that is not JSON. It is often YAML, a file name, or lost its quotes.
+const INLINE_ADVICE: &str = r#"write a JSON object, quoted for the shell, as in '{"key": "value"}'"#;
+
 #[derive(Clone, Debug)]
 pub enum ComponentLocation {
     /// A path, or `builtin:NAME`.
@@ -54,7 +57,7 @@ impl ConfigFlags {
         if !text.is_empty() {
             check_json(&text).map_err(|problem| match &self.config {
                 Some(path) => anyhow!("{}: {problem}", path.display()),
-                None => anyhow!(problem),
+                None => anyhow!("{problem}; {INLINE_ADVICE}"),
             })?;
             wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
         }
@@ -85,7 +88,15 @@ pub fn read(path: &Path) -> Result<Bytes> {
     if builtin::is_named(path) {
         return builtin::find(&path.to_string_lossy())?.component();
     }
-    let component = fs::read(path).with_context(|| format!("component {}{}", path.display(), builtin::hint(path)))?;
+    let component = match (fs::read(path), builtin::namesake(path)) {
+        (Err(error), Some(namesake)) => bail!(
+            "component {}: {error}; for the built-in plugin, write {}{}",
+            path.display(),
+            builtin::SCHEME,
+            namesake.name()
+        ),
+        (read, _) => read.with_context(|| format!("component {}", path.display()))?,
+    };
     if component.is_empty() {
         bail!("component {} is empty", path.display());
     }

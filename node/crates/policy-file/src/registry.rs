@@ -257,7 +257,9 @@ impl RegistrySession<'_> {
         let message =
             message["errors"][0]["message"].as_str().map(|message| format!(": {message}")).unwrap_or_default();
         let hint = match response.status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => format!(" (docker login {})", self.reference.registry),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+                format!("; check the name of the repository, or log in with `docker login {}`", self.reference.registry)
+            }
             _ => String::new(),
         };
         anyhow!("{}: the registry answers {}{message}{hint}", self.reference, response.status)

@@ -9,8 +9,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::Request;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use hyper::{Request, StatusCode};
 use kuorum_base::files;
 use kuorum_client::path_variable;
 use serde::Deserialize;
@@ -57,7 +57,7 @@ pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> Result<Header
     for challenge in refused.get_all(WWW_AUTHENTICATE).iter().filter_map(|challenge| challenge.to_str().ok()) {
         let (scheme, fields) = challenge.split_once(' ').unwrap_or((challenge, ""));
         let header = match scheme.to_ascii_lowercase().as_str() {
-            "bearer" => format!("Bearer {}", token(fields, login.as_deref()).await?),
+            "bearer" => format!("Bearer {}", token(registry, fields, login.as_deref()).await?),
             "basic" => login.with_context(|| format!("{registry} requires a login: run `docker login {registry}`"))?,
             _ => continue,
         };
@@ -70,7 +70,7 @@ pub(super) async fn log_in(registry: &str, refused: &HeaderMap) -> Result<Header
 }
 
 /// Fetches a bearer token from the realm that the challenge names.
-async fn token(fields: &str, login: Option<&str>) -> Result<String> {
+async fn token(registry: &str, fields: &str, login: Option<&str>) -> Result<String> {
     let field = |name: &str| {
         let (_, rest) = fields.split_once(&format!("{name}=\""))?;
         rest.split_once('"').map(|(value, _)| value)
@@ -89,7 +89,9 @@ async fn token(fields: &str, login: Option<&str>) -> Result<String> {
     }
     let response = http::send(request.body(Full::new(Bytes::new()))?).await?;
     if !response.status.is_success() {
-        bail!("{url} returned no login token: {}", response.status);
+        let is_refused = matches!(response.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        let advice = if is_refused { format!("; log in with `docker login {registry}`") } else { String::new() };
+        bail!("{url} returned no login token: {}{advice}", response.status);
     }
     let body: serde_json::Value = serde_json::from_slice(&response.body).with_context(|| url.clone())?;
     let token = body["token"].as_str().or_else(|| body["access_token"].as_str());

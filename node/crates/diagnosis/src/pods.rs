@@ -25,7 +25,7 @@ pub(crate) fn survivor_pod<'a>(survivor: &Survivor, states: &'a [MemberState]) -
 pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<String> {
     match advice {
         Advice::Force(survivor) if survivor_pod(survivor, states).is_some() => Some(format!(
-            "if a pod has got the wrong volume, give it its own, which loses nothing; otherwise {}",
+            "if a pod has got the wrong volume, give it its own. That loses nothing. Otherwise {}",
             survivor_advice(survivor)
         )),
         Advice::BringBack { absent, otherwise: survivor } => {
@@ -33,8 +33,8 @@ pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<S
             let absent_pod = absent.iter().find(|name| are_siblings(name, &survivor.name))?;
             let describe = Command::DescribePod(pod.named(absent_pod));
             Some(format!(
-                "first get {} back, which loses nothing: they may have later writes than {}, or serve behind a \
-                 partition; `{describe}` says why that pod is down; after a scale-down, set replicas back; only if \
+                "first get {} back. That loses nothing. They may have later writes than {}, or serve behind a \
+                 partition. `{describe}` says why that pod is down. After a scale-down, set replicas back. Only if \
                  their volumes are lost for good, {}",
                 absent.join(", "),
                 survivor.name,
@@ -42,9 +42,9 @@ pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<S
             ))
         }
         Advice::Restore if states.iter().any(|state| state.pod.is_some()) => Some(format!(
-            "no member that answers has data; in a new cluster, fix what the pods wait for; otherwise start all pods, \
+            "no member that answers has data. In a new cluster, fix what the pods wait for. Otherwise start all pods, \
              with the replicas that the cluster last had, since their volumes are newer than any backup (a volume that \
-             a scale-down left behind is not); only if all volumes are lost, follow \"Restore the chart's backups\" in \
+             a scale-down left behind is not). Only if all volumes are lost, follow \"Restore the chart's backups\" in \
              {GUIDE}"
         )),
         Advice::Force(_)
@@ -71,8 +71,8 @@ fn survivor_advice(Survivor { name, revision, backups, .. }: &Survivor) -> Strin
         Comparison::NoBackups => String::new(),
     };
     format!(
-        "continue with {name}, the best survivor (revision {revision}), which loses any writes that {name} does not \
-         have{remark}: take these steps of \"Recover from a lost quorum\" in {GUIDE}"
+        "continue with {name}, the best survivor (revision {revision}). That loses any writes that {name} does not \
+         have{remark}. To continue with {name}, take these steps of \"Recover from a lost quorum\" in {GUIDE}"
     )
 }
 

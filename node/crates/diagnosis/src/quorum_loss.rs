@@ -18,8 +18,8 @@ use crate::{pods, recovery_steps, standby};
 
 const EMPTY_TARGET: &str =
     " (the backup target has no backups of this cluster: if it had some, mount or repair it first, and ask again)";
-const MOUNT: &str =
-    "if a volume is only unmounted, stop its member, mount it, and start the member, which loses nothing";
+/// The advice for an unmounted volume. Its first word is left out: "if" opens an advice, and "If" a later sentence.
+const MOUNT: &str = "a volume is only unmounted, stop its member, mount it, and start the member. That loses nothing";
 
 /// Returns the problem `no-quorum`, with the advice and the steps that lose the fewest writes.
 pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
@@ -31,8 +31,8 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     if let Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } = &advice {
         if is_forced_member_missing(&states) {
             let advice = format!(
-                "force none of these members: another member was already forced, as in a failover, and may have later \
-                 writes than {}; run `kuorum status` with that member's endpoint; only if its data is lost too, follow \
+                "force none of these members. Another member was already forced, as in a failover, and may have later \
+                 writes than {}. Run `kuorum status` with that member's endpoint. Only if its data is lost too, follow \
                  \"Recover from quorum loss\" or \"Undo a failover\" in the manual",
                 survivor.name
             );
@@ -85,10 +85,10 @@ fn is_forced_member_missing(states: &[MemberState]) -> bool {
 /// Advises a failover, and says which writes it would lose. Returns `None` unless the survivor is a standby.
 fn failover_advice(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
     let (mut lossless_way, survivor) = match advice {
-        Advice::Force(survivor) => (MOUNT.to_owned(), survivor),
+        Advice::Force(survivor) => (format!("if {MOUNT}"), survivor),
         Advice::BringBack { absent, otherwise } => {
             let start_absent = format!(
-                "if you can, start {} or restore the network, which loses nothing; they may still serve behind a \
+                "if you can, start {} or restore the network. That loses nothing. The voters may still serve behind a \
                  partition",
                 absent.join(", ")
             );
@@ -101,15 +101,15 @@ fn failover_advice(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
 
     let state = standby::state_if_standby(remedies.status, survivor)?;
     if let Some(sign) = standby::sign_of_life(&state) {
-        lossless_way = format!("{sign}; restore the network if you can, which loses nothing");
+        lossless_way = format!("{sign}. Restore the network if you can. That loses nothing");
     }
 
     let Survivor { name, revision, backups, .. } = survivor;
     let progress = state.standby?;
     let loss = match (progress.current_at_ms, progress.lag_ms) {
         (Some(at_ms), Some(lag_ms)) => format!(
-            "it has revision {revision}, and every write that was acknowledged before {}, by its clock {} s ago; \
-             later writes may be lost",
+            "it has revision {revision}, and every write that was acknowledged before {}, by its clock {} s ago. \
+             Later writes may be lost",
             date::exact(at_ms),
             lag_ms.div_ceil(1_000)
         ),
@@ -127,8 +127,8 @@ fn failover_advice(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
         Comparison::EmptyTarget => EMPTY_TARGET,
     };
     Some(format!(
-        "{lossless_way}; otherwise fail over to the standby {name}: {loss}{remark}; take these steps of \"Fail over\" \
-         in the manual"
+        "{lossless_way}. Otherwise fail over to the standby {name}: {loss}{remark}. To fail over, take these steps of \
+         \"Fail over\" in the manual"
     ))
 }
 
@@ -140,48 +140,48 @@ fn machine_advice(remedies: &Remedies<'_>, advice: &Advice) -> String {
 
     match advice {
         Advice::HasQuorum(name) => format!(
-            "{name} has a leader with a quorum, so change no member; check the network, and ask all members with {}",
+            "change no member, since {name} has a leader with a quorum. Check the network, and ask all members with {}",
             remedies.command_at(voters(status), Command::Status)
         ),
         Advice::Wait(names) => format!(
-            "wait for {}: a start or an election takes a few seconds; if this lasts, check the network between the \
+            "wait for {}: a start or an election takes a few seconds. If this lasts, check the network between the \
              peer URLs, and the members' logs",
             names.join(", ")
         ),
-        Advice::BringBack { absent, otherwise } => format!(
-            "{}; only if that data is lost for good, {}",
-            bring_back_advice(remedies, absent, &format!("may have later writes than {}", otherwise.name)),
-            survivor_advice(otherwise)
-        ),
-        Advice::Force(survivor) => format!("{MOUNT}; otherwise {}", survivor_advice(survivor)),
+        Advice::BringBack { absent, otherwise } => {
+            let reason = format!("may have later writes than {}", otherwise.name);
+            bring_back_advice(remedies, absent, &reason, &survivor_advice(otherwise))
+        }
+        Advice::Force(survivor) => format!("if {MOUNT}. Otherwise {}", survivor_advice(survivor)),
         Advice::ChooseHistory(survivors) => {
             let sides: Vec<_> =
                 survivors.iter().map(|side| format!("{} at revision {}", side.name, side.revision)).collect();
             format!(
-                "the members have data of different histories: {}; keep all data directories, and follow \"Recover \
+                "keep all data directories. The members have data of different histories: {}. Follow \"Recover \
                  from two histories\" in the manual",
                 sides.join(", and ")
             )
         }
-        Advice::Salvage(_) | Advice::Restore if !unknown_voters.is_empty() => format!(
-            "{}; only if that data is lost for good, follow \"Recover from quorum loss\" in the manual",
-            bring_back_advice(remedies, &unknown_voters, "may have the only intact data")
-        ),
+        Advice::Salvage(_) | Advice::Restore if !unknown_voters.is_empty() => {
+            let last_resort = "follow \"Recover from quorum loss\" in the manual";
+            bring_back_advice(remedies, &unknown_voters, "may have the only intact data", last_resort)
+        }
         Advice::Salvage(names) => format!(
-            "no member that answers can start on its data; {MOUNT}; otherwise keep the data directories of {}, and \
-             follow \"Salvage a damaged member\" in the manual",
+            "if {MOUNT}. Otherwise keep the data directories of {}, since no member that answers can start on its \
+             data. Then follow \"Salvage a damaged member\" in the manual",
             names.join(", ")
         ),
         Advice::Restore => format!(
-            "no member that answers has data; name all members in --endpoints, and start those that did not answer, \
-             since a member's data is newer than any backup; {MOUNT}; only if all data is lost, follow \"Restore the \
-             cluster from backups\" in the manual"
+            "name all members in --endpoints, and start those that did not answer. No member that answers has data, \
+             but any data on the others is newer than the backups. If {MOUNT}. Only if all data is lost, follow \
+             \"Restore the cluster from backups\" in the manual"
         ),
     }
 }
 
-/// Advises to get back the voters named in `absent`, whose data is unknown. `reason` says what they may have.
-fn bring_back_advice(remedies: &Remedies<'_>, absent: &[String], reason: &str) -> String {
+/// Advises to get back the voters named in `absent`, whose data is unknown. `reason` says what they may have, and
+/// `last_resort` what to do if their data is lost.
+fn bring_back_advice(remedies: &Remedies<'_>, absent: &[String], reason: &str, last_resort: &str) -> String {
     let status = remedies.status;
 
     // A voter that is reachable needs no start. It runs a build that does not report its state.
@@ -199,10 +199,10 @@ fn bring_back_advice(remedies: &Remedies<'_>, absent: &[String], reason: &str) -
 
     // The operator may have named only one endpoint. Members behind a partition answer only if they are named too.
     let ask_all = remedies.command_at(voters(status), Command::Status);
+    let names = absent.join(", ");
     format!(
-        "{first_step}; {} {reason}, or may still serve behind a partition; before you change any member, ask all \
-         members with {ask_all}",
-        absent.join(", ")
+        "{first_step}. {names} {reason}, or may still serve behind a partition. Before you change any member, ask all \
+         members with {ask_all}. Only if the data of {names} is lost for good, {last_resort}"
     )
 }
 
@@ -212,8 +212,8 @@ fn survivor_advice(Survivor { name, last_term, last_index, revision, backups, ..
     let remark = match backups {
         Comparison::Ahead(end) => {
             return format!(
-                "restore the backups, which loses least: they reach revision {}, and have writes that {survivor}, \
-                 does not have at revision {revision}; take these steps",
+                "restore the backups, which loses least. They reach revision {}, and have writes that {survivor}, \
+                 does not have at revision {revision}. To restore the backups, take these steps",
                 end.revision
             );
         }
@@ -225,7 +225,7 @@ fn survivor_advice(Survivor { name, last_term, last_index, revision, backups, ..
         Comparison::EmptyTarget => EMPTY_TARGET,
     };
     format!(
-        "continue with {survivor}, which loses any writes that {name} does not have{remark}: take these steps of \
-         \"Recover from quorum loss\" in the manual"
+        "continue with {survivor}. That loses any writes that {name} does not have{remark}. To continue with {name}, \
+         take these steps of \"Recover from quorum loss\" in the manual"
     )
 }

@@ -247,13 +247,11 @@ fn secret<M: hmac::Mac + hmac::KeyInit + Clone + Send + Sync + 'static>(key: Opt
 fn private_key<K>(file: Option<&[u8]>, of_kind: impl Fn(PrivateKey) -> Option<K>) -> Result<Option<K>> {
     let read =
         |file| of_kind(PrivateKey::from_pem(file)?).context("its key is not of the kind that the sign-method needs");
-    file.map(read).transpose().map_err(|problem| anyhow!("the file of priv-key: {problem}"))
+    file.map(read).transpose().map_err(|problem| anyhow!("priv-key: {problem}"))
 }
 
 fn public_key<K>(file: Option<&[u8]>, parse: impl Fn(&[u8]) -> Option<K>) -> Result<Option<K>> {
-    file.map(|file| tls::public_key(file, parse))
-        .transpose()
-        .map_err(|problem| anyhow!("the file of pub-key: {problem}"))
+    file.map(|file| tls::public_key(file, parse)).transpose().map_err(|problem| anyhow!("pub-key: {problem}"))
 }
 
 fn pair<S: SignatureEncoding + 'static>(
@@ -324,9 +322,9 @@ mod tests {
         {
             Jwt::new(method, Some(&private), Some(&public), 60).expect(method);
             let swapped = Jwt::new(method, Some(&public), None, 60).err().unwrap().to_string();
-            assert!(swapped.starts_with("the file of priv-key: the file has no key"), "{swapped}");
+            assert!(swapped.starts_with("priv-key: the file has no key"), "{swapped}");
             let other = Jwt::new("ES384", None, Some(&public), 60).err().unwrap().to_string();
-            assert!(other.starts_with("the file of pub-key: no public key of the right kind"), "{other}");
+            assert!(other.starts_with("pub-key: the file has no public key of the right kind"), "{other}");
         }
     }
 }

@@ -21,7 +21,7 @@ use super::login::Login;
 use super::output;
 use super::probe::{self, Answer};
 use super::race::{Candidate, race};
-use super::tls::{CONNECT_TIMEOUT, ClientTls, with_tls_advice};
+use super::tls::{CONNECT_TIMEOUT, ClientTls, with_connect_advice};
 
 /// How often a silent member is pinged. If it does not respond within the command's timeout, the connection closes.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,7 +154,7 @@ impl MemberConnection {
             member.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(members.timeout)
         };
         let channel = kuorum_net::channel::connect(endpoint, &members.access.tls, settings).await;
-        let channel = channel.map_err(|error| with_tls_advice(error, endpoint))?;
+        let channel = channel.map_err(|error| with_connect_advice(error, endpoint, &members.endpoints))?;
         let tls = endpoint.starts_with("https://").then(|| Arc::new(members.access.tls.clone()));
         let connection = Self::with_token(channel, TokenInterceptor::default(), endpoint.to_owned(), members.timeout);
         Ok(Self { login: members.login.clone(), tls, ..connection })

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use kuorum_net::channel::{Channel, TokenInterceptor};
+use kuorum_net::channel::{Channel, LoginError, TokenInterceptor};
 
 use crate::usage::{UsageError, redact};
 
@@ -95,12 +95,25 @@ impl Login {
                 let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
                 let (name, password) =
                     user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
-                TokenInterceptor::authenticate(channel, name, password).await
+                let login = TokenInterceptor::authenticate(channel, name, password).await;
+                login.map_err(|error| with_password_advice(error, &format!(" in {USER_VARIABLE}")))
             }
             Self::Anonymous => Ok(TokenInterceptor::default()),
-            Self::User { name, password } => TokenInterceptor::authenticate(channel, name, password).await,
+            Self::User { name, password } => {
+                // The advice names no flag, since the password may come from a prompt or from the console's form.
+                let login = TokenInterceptor::authenticate(channel, name, password).await;
+                login.map_err(|error| with_password_advice(error, ""))
+            }
         }
     }
+}
+
+/// Adds the next step to the error of a login with a wrong name or password. `place` says where they were given.
+fn with_password_advice(error: anyhow::Error, place: &str) -> anyhow::Error {
+    if error.downcast_ref::<LoginError>().is_some_and(|error| error.is_wrong_password) {
+        return anyhow!("{error}; check the user name and the password{place}");
+    }
+    error
 }
 
 #[cfg(test)]

@@ -10,13 +10,13 @@ use http_body_util::Full;
 use hyper::{Request, Response, StatusCode, Uri, Version};
 use kuorum_member::member_state::{self, MemberState};
 use kuorum_net::http1;
-use kuorum_net::tls::{self, TlsCredentials};
+use kuorum_net::tls::{self, HandshakeFailure, TlsCredentials};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::connection::ClusterEndpoints;
-use super::tls::CHECK_TLS_FLAGS;
+use super::tls::handshake_advice;
 
 /// A member may need a second to find that its leader has no quorum.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,7 +115,8 @@ async fn ask(members: &ClusterEndpoints, url: &str) -> Answer {
 async fn tls_failure(members: &ClusterEndpoints, url: &str, error: &anyhow::Error) -> Option<String> {
     let Some(address) = url.strip_prefix("http://") else {
         let reason = tls::failure_in(error)?;
-        return Some(format!("cannot connect to {url}: {reason}; {CHECK_TLS_FLAGS}"));
+        let advice = handshake_advice(HandshakeFailure::of(error));
+        return Some(format!("cannot connect to {url}: {reason}; {advice}"));
     };
     let serves_tls = match send(members, &format!("https://{address}")).await {
         Ok(_) => true,

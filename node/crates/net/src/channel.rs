@@ -5,7 +5,7 @@ use std::fmt;
 use std::future::ready;
 use std::io::{Error, ErrorKind};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use hyper_util::rt::TokioIo;
 use kuorum_config::SecurityConfig;
 use kuorum_proto::etcdserverpb::AuthenticateRequest;
@@ -22,7 +22,7 @@ pub use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 use tower::service_fn;
 
-use crate::tls::{self, TlsCredentials};
+use crate::tls::{self, HandshakeFailure, TlsCredentials};
 
 /// A failed attempt to connect to a server.
 #[derive(Debug)]
@@ -31,6 +31,8 @@ pub struct ConnectError {
     pub kind: ConnectErrorKind,
     /// This is not the error's `source`, because tonic's error chain repeats the root cause.
     cause: anyhow::Error,
+    /// The next step. Only the caller knows the flags that it names.
+    pub advice: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +42,7 @@ pub enum ConnectErrorKind {
     /// The server accepted the connection, and closed it during the handshake.
     Closed,
     /// The TLS handshake failed.
-    Tls,
+    Tls(HandshakeFailure),
     Other,
 }
 
@@ -50,16 +52,17 @@ impl ConnectError {
         let kind = match cause.root_cause().downcast_ref::<Error>().map(Error::kind) {
             Some(ErrorKind::ConnectionRefused) => ConnectErrorKind::Refused,
             Some(ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof) => ConnectErrorKind::Closed,
-            Some(ErrorKind::InvalidData) => ConnectErrorKind::Tls,
+            Some(ErrorKind::InvalidData) => ConnectErrorKind::Tls(HandshakeFailure::of(&cause)),
             _ => ConnectErrorKind::Other,
         };
-        Self { url: url.to_owned(), kind, cause }
+        Self { url: url.to_owned(), kind, cause, advice: None }
     }
 }
 
 impl fmt::Display for ConnectError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot connect to {}: {}", self.url, self.cause.root_cause())
+        write!(f, "cannot connect to {}: {}", self.url, self.cause.root_cause())?;
+        self.advice.as_ref().map_or(Ok(()), |advice| write!(f, "; {advice}"))
     }
 }
 
@@ -108,6 +111,23 @@ pub async fn connect_tls(uri: Uri, connector: TlsConnector) -> std::io::Result<T
 /// A channel that adds an auth token to every call.
 pub type AuthChannel = InterceptedService<Channel, TokenInterceptor>;
 
+/// A failed login.
+#[derive(Debug)]
+pub struct LoginError {
+    user: String,
+    message: String,
+    /// True if the server does not accept the name with the password.
+    pub is_wrong_password: bool,
+}
+
+impl fmt::Display for LoginError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "user {} can't log in: {}", self.user, self.message)
+    }
+}
+
+impl std::error::Error for LoginError {}
+
 /// An interceptor that adds the user's auth token, if there is one, to every call.
 #[derive(Clone, Default)]
 pub struct TokenInterceptor(Option<AsciiMetadataValue>);
@@ -119,7 +139,11 @@ impl TokenInterceptor {
             Ok(response) => Ok(Self(Some(response.into_inner().token.parse().context("the token is not ASCII")?))),
             // Authentication is disabled.
             Err(status) if status.code() == Code::FailedPrecondition => Ok(Self::default()),
-            Err(status) => Err(anyhow!("user {name} can't log in: {}", status.message())),
+            Err(status) => Err(anyhow::Error::new(LoginError {
+                user: name.to_owned(),
+                message: status.message().to_owned(),
+                is_wrong_password: status.code() == Code::InvalidArgument,
+            })),
         }
     }
 

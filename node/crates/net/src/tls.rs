@@ -50,7 +50,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::{Scheme, SecurityConfig, TlsConfig, Url};
 use parking_lot::RwLock;
 use refusal::TlsRefusal;
-pub use refusal::{alert_message, explain, failure_in, is_unknown_ca};
+pub use refusal::{HandshakeFailure, alert_message, explain, failure_in, is_unknown_ca};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;

@@ -228,11 +228,13 @@ fn check_signature(path: &[&Certificate], issuer: &Certificate) -> Result<(), Tl
     let message = match (signature.algorithm, issuer.key.flaw()) {
         (Algorithm::Refused(algorithm), _) => format!("{} is signed with {algorithm}", describe_last(path)),
         (_, Some(flaw)) => format!("{} has {flaw}", describe_signer(issuer)),
-        (_, None) => format!(
-            "no trusted CA has signed {}: a CA has the issuer's name {:?}, but another key",
-            describe_last(path),
-            issuer.subject.text
-        ),
+        (_, None) => {
+            return Err(TlsRefusal::untrusted(format!(
+                "no trusted CA has signed {}: a CA has the issuer's name {:?}, but another key",
+                describe_last(path),
+                issuer.subject.text
+            )));
+        }
     };
     Err(TlsRefusal::new(Alert::UnknownCa, message))
 }

@@ -10,6 +10,8 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompat
 pub(super) struct TlsRefusal {
     alert: Alert,
     message: String,
+    /// True if another CA file could make the certificate valid.
+    is_untrusted: bool,
 }
 
 /// The alerts that Go sends for a certificate.
@@ -23,7 +25,12 @@ pub(super) enum Alert {
 
 impl TlsRefusal {
     pub(super) fn new(alert: Alert, message: impl Into<String>) -> Self {
-        Self { alert, message: message.into() }
+        Self { alert, message: message.into(), is_untrusted: false }
+    }
+
+    /// Refuses a certificate that no trusted CA has signed.
+    pub(super) fn untrusted(message: impl Into<String>) -> Self {
+        Self { is_untrusted: true, ..Self::new(Alert::UnknownCa, message) }
     }
 
     pub(super) fn bad(message: impl Into<String>) -> Self {
@@ -35,7 +42,7 @@ impl TlsRefusal {
             "no trusted CA has signed its certificate: its chain ends at the issuer {issuer:?}, which is not a trusted \
              CA"
         );
-        Self::new(Alert::UnknownCa, message)
+        Self::untrusted(message)
     }
 
     /// An error for which rustls sends the right alert. It cannot carry the message.
@@ -69,11 +76,60 @@ impl fmt::Debug for TlsRefusal {
 
 impl std::error::Error for TlsRefusal {}
 
+/// An error of rustls that prints as a readable message.
+#[derive(Debug)]
+struct Explained(Error);
+
+impl fmt::Display for Explained {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&message(&self.0))
+    }
+}
+
+impl std::error::Error for Explained {}
+
+/// The cause of a client's failed handshake, as far as it decides the next step.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HandshakeFailure {
+    /// No CA that the client trusts has signed the server's certificate.
+    ServerUntrusted,
+    /// The server requires a client certificate, and got none.
+    ClientCertificateMissing,
+    /// By the server's clock, the client's certificate or one of its CAs has expired, or is not valid yet.
+    ClientCertificateExpired,
+    /// The server finds no valid chain from the client's certificate to a CA that it trusts.
+    ClientUntrusted,
+    Other,
+}
+
+impl HandshakeFailure {
+    /// Finds the cause in an error, which may have passed [`explain`].
+    pub fn of(error: &anyhow::Error) -> Self {
+        match error.chain().find_map(|cause| rustls_error(cause.downcast_ref::<io::Error>()?)) {
+            Some(Error::InvalidCertificate(CertificateError::Other(other)))
+                if other.0.downcast_ref::<TlsRefusal>().is_some_and(|refusal| refusal.is_untrusted) =>
+            {
+                Self::ServerUntrusted
+            }
+            Some(Error::AlertReceived(AlertDescription::CertificateRequired)) => Self::ClientCertificateMissing,
+            Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => Self::ClientCertificateExpired,
+            Some(Error::AlertReceived(AlertDescription::UnknownCA)) => Self::ClientUntrusted,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Returns the error of rustls inside an I/O error, which may have passed [`explain`].
+fn rustls_error(error: &io::Error) -> Option<&Error> {
+    let inner = error.get_ref()?;
+    inner.downcast_ref::<Error>().or_else(|| inner.downcast_ref::<Explained>().map(|explained| &explained.0))
+}
+
 /// Replaces an error of rustls, which prints most causes as Rust identifiers, by a readable one. Other errors pass
 /// unchanged.
 pub fn explain(error: io::Error) -> io::Error {
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-        Some(reason) => io::Error::new(error.kind(), message(reason)),
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        Some(reason) => io::Error::new(error.kind(), Explained(reason.clone())),
         None => error,
     }
 }
@@ -84,7 +140,7 @@ pub fn failure_in(error: &anyhow::Error) -> Option<String> {
     if error.kind() != io::ErrorKind::InvalidData {
         return None;
     }
-    Some(error.get_ref().and_then(|inner| inner.downcast_ref()).map_or_else(|| error.to_string(), message))
+    Some(rustls_error(error).map_or_else(|| error.to_string(), message))
 }
 
 /// Returns true if a handshake has failed because no trusted CA has signed the other side's certificate.

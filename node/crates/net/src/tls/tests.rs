@@ -222,6 +222,22 @@ fn alerts_have_gos_messages() {
 }
 
 #[test]
+fn the_cause_of_a_failed_handshake_is_known_before_and_after_it_is_explained() {
+    let received = rustls::Error::AlertReceived;
+    for (reason, cause) in [
+        (TlsRefusal::unknown_issuer("CN=ca").into_error(), HandshakeFailure::ServerUntrusted),
+        (TlsRefusal::bad("it is malformed").into_error(), HandshakeFailure::Other),
+        (received(AlertDescription::CertificateRequired), HandshakeFailure::ClientCertificateMissing),
+        (received(AlertDescription::CertificateExpired), HandshakeFailure::ClientCertificateExpired),
+        (received(AlertDescription::UnknownCA), HandshakeFailure::ClientUntrusted),
+    ] {
+        let error = || std::io::Error::new(std::io::ErrorKind::InvalidData, reason.clone());
+        assert_eq!(HandshakeFailure::of(&anyhow::Error::new(error())), cause);
+        assert_eq!(HandshakeFailure::of(&anyhow::Error::new(explain(error()))), cause);
+    }
+}
+
+#[test]
 fn a_self_signed_certificate_is_trusted_if_it_is_in_the_ca_file() {
     let dir = tempfile::tempdir().unwrap();
     let ca = TestCa::new(dir.path(), "ca");

@@ -105,7 +105,7 @@ impl TrustPolicy {
         let revoked = revoked.map(|sent| format!("its certificate was revoked: the CRL lists {:?}", sent.subject.text));
         let roots = roots.unwrap_or_else(|| &*SYSTEM_CAS);
         if roots.is_empty() {
-            return Err(TlsRefusal::new(Alert::UnknownCa, "the system has no CA certificates; name a CA file"));
+            return Err(TlsRefusal::untrusted("the system has no CA certificates; name a CA file"));
         }
         let now_unix_s = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         PathBuilder::new(roots, &CertificatePool::from_iter(others), side, now_unix_s).verify(leaf)?;

@@ -86,7 +86,10 @@ pub(super) fn execute(arguments: &RestoreArgs, invocation: &Invocation) -> Resul
     let current = cluster.revision()?;
     let planned_at = earlier_plan.unwrap_or(current);
     if planned_at > current {
-        bail!("--planned-at {planned_at} is in the future: the cluster is at revision {current}");
+        bail!(
+            "--planned-at {planned_at} is in the future: the cluster is at revision {current}; check that --endpoints \
+             names the cluster for which the plan was made"
+        );
     }
 
     let has_earlier_plan = earlier_plan.is_some();

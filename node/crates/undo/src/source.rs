@@ -150,7 +150,10 @@ impl<'a> Source<'a> {
             PointInTime::Revision(revision) => {
                 let current = cluster.revision()?;
                 if revision > current {
-                    bail!("revision {revision} is in the future: the cluster is at revision {current}");
+                    bail!(
+                        "revision {revision} is in the future: the cluster is at revision {current}; name a revision \
+                         of at most {current}"
+                    );
                 }
                 dated_revision(cluster, revision)?
             }
@@ -319,7 +322,11 @@ fn revision_at(cluster: &Cluster, at_ms: u64, warnings: &Warnings) -> Result<Mom
         warnings.add(format!("the member's clock differs from this machine's by {}", time_text(skew_ms / 1_000)));
     }
     if at_ms > found.now_ms + CLOCK_SKEW_MS_MAX {
-        bail!("{} is in the future: the member's clock is at {}", date::exact(at_ms), date::text(found.now_ms));
+        bail!(
+            "{} is in the future: the member's clock is at {}; name an earlier time",
+            date::exact(at_ms),
+            date::text(found.now_ms)
+        );
     }
     if found.revision == 0 {
         return Err(BeforeHistory.into());

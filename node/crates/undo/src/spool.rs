@@ -223,7 +223,7 @@ fn file_error(path: &Path, error: &io::Error) -> anyhow::Error {
     if files::is_no_space(error) {
         return anyhow!("{path}: {error}; name a directory with more disk space in --work-dir");
     }
-    anyhow!("the scratch file {path} can't be used: {error}")
+    anyhow!("the scratch file {path} can't be used: {error}; name another directory in --work-dir")
 }
 
 #[cfg(test)]

@@ -109,7 +109,10 @@ impl<'a> ArchiveReader<'a> {
     pub(super) fn open(request: ArchiveRequest<'a>) -> Result<(Self, Listing)> {
         let ArchiveRequest { from, flags, .. } = request;
         if flags.skip_hash_check {
-            bail!(UsageError(format!("--skip-hash-check is for a snapshot, and {} has backups", from.display())));
+            bail!(UsageError(format!(
+                "--skip-hash-check is for a snapshot, and {} has backups: leave out the flag",
+                from.display()
+            )));
         }
 
         let plugin = if is_plugin(from) { Some(LocalTarget::open(from, &flags.plugin)?) } else { None };

@@ -30,7 +30,7 @@ pub(super) fn open(request: ArchiveRequest<'_>) -> Result<Archive> {
         ),
     };
     if request.flags.cluster.is_some() {
-        bail!(UsageError(format!("--cluster is for backups, and {name} is a snapshot")));
+        bail!(UsageError(format!("--cluster is for backups, and {name} is a snapshot: leave out the flag")));
     }
 
     let built = kept_or_built(request)?;

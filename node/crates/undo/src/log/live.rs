@@ -29,7 +29,7 @@ pub(super) fn read(cluster: &Cluster, query: &Query, line: &CommandLine) -> Resu
         && since > start.now_ms
     {
         bail!(
-            "--since {} is in the future: the member's clock is at {}",
+            "--since {} is in the future: the member's clock is at {}; name an earlier time",
             date::exact(since),
             date::exact(start.now_ms)
         );

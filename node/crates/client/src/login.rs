@@ -96,22 +96,21 @@ impl Login {
                 let (name, password) =
                     user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
                 let login = TokenInterceptor::authenticate(channel, name, password).await;
-                login.map_err(|error| with_password_advice(error, &format!(" in {USER_VARIABLE}")))
+                login.map_err(|error| with_password_advice(error, USER_VARIABLE))
             }
             Self::Anonymous => Ok(TokenInterceptor::default()),
             Self::User { name, password } => {
-                // The advice names no flag, since the password may come from a prompt or from the console's form.
                 let login = TokenInterceptor::authenticate(channel, name, password).await;
-                login.map_err(|error| with_password_advice(error, ""))
+                login.map_err(|error| with_password_advice(error, "--user"))
             }
         }
     }
 }
 
-/// Adds the next step to the error of a login with a wrong name or password. `place` says where they were given.
-fn with_password_advice(error: anyhow::Error, place: &str) -> anyhow::Error {
+/// Adds the next step to the error of a login with a wrong name or password. `source` is their flag or variable.
+fn with_password_advice(error: anyhow::Error, source: &str) -> anyhow::Error {
     if error.downcast_ref::<LoginError>().is_some_and(|error| error.is_wrong_password) {
-        return anyhow!("{error}; check the user name and the password{place}");
+        return anyhow!("{error}; check the user name and the password of {source}");
     }
     error
 }

@@ -425,7 +425,7 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
         }
     }
     let refused = kuorum(&["backup", "verify", dir]);
-    assert!(!refused.success && refused.stderr.contains("by --identity"), "{refused:?}");
+    assert!(!refused.success && refused.stderr.contains("with --identity"), "{refused:?}");
     assert_eq!(refused.stderr.lines().count(), 1, "{refused:?}");
     let verified = done(kuorum(&["backup", "verify", dir, "--identity", identity]));
     assert!(verified.contains("is intact: 6 keys"), "{verified}");

@@ -92,7 +92,7 @@ mod tests {
             assert_eq!((inventory.items.len(), faults), (2, Vec::new()));
         }
         let (_, faults) = crate::check(&backups, DecryptionKeys::default()).unwrap();
-        assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("by --identity")), "{faults:?}");
+        assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("with --identity")), "{faults:?}");
         assert!(faults.iter().all(|fault| fault.kind == FaultKind::KeyMissing), "{faults:?}");
     }
 }

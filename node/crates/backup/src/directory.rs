@@ -109,7 +109,8 @@ impl DirectoryTarget {
 
     /// Opens a directory to read it. It may also have backups in [the layout of plugins](blobs).
     pub(crate) fn for_reading(path: &Path) -> Result<Self, TargetError> {
-        let blobs = blobs::list(path).map_err(io_error(path))?;
+        let blobs = blobs::list(path)
+            .map_err(|error| open_error(path, error, "check the path, and that its volume is mounted"))?;
         Ok(Self { path: path.to_owned(), blobs })
     }
 
@@ -429,6 +430,14 @@ fn part_path(final_path: &Path) -> PathBuf {
 /// or be mounted again.
 fn io_error(path: &Path) -> impl Fn(io::Error) -> TargetError {
     move |error| TargetError::Transient { text: format!("{}: {error}", path.display()), retry_ms: 0 }
+}
+
+/// Returns the error for a backup directory that can't be opened. `if_missing` is the advice if it does not exist.
+pub(crate) fn open_error(path: &Path, error: io::Error, if_missing: &str) -> TargetError {
+    if error.kind() != io::ErrorKind::NotFound {
+        return io_error(path)(error);
+    }
+    TargetError::Transient { text: format!("{}: {error}; {if_missing}", path.display()), retry_ms: 0 }
 }
 
 #[cfg(test)]

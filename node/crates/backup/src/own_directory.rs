@@ -14,8 +14,8 @@ use kuorum_base::files::pinned::{DirId, OpenDir};
 use kuorum_base::info;
 use parking_lot::Mutex;
 
-use crate::directory::DirectoryTarget;
 use crate::directory::cache::ListingCache;
+use crate::directory::{DirectoryTarget, open_error};
 use crate::target::{Download, ListedObject, ObjectMeta, Target, TargetError, Upload, UploadReceipt};
 
 /// The name of the directory, and the identity of the one that this member writes into. Cheap to clone.
@@ -124,7 +124,9 @@ impl BackupDir {
 impl Opened {
     /// Opens the directory that has this name now.
     fn open(name: &Path) -> Result<Self, TargetError> {
-        let dir = OpenDir::open(name).map_err(|error| transient(format!("{}: {error}", name.display())))?;
+        let if_missing = "a member does not create its backup directory: mount that volume, or else create the \
+                          directory on the member's machine";
+        let dir = OpenDir::open(name).map_err(|error| open_error(name, error, if_missing))?;
         Ok(Self { target: DirectoryTarget::new(&dir.path()), dir })
     }
 }

@@ -14,7 +14,7 @@ use kuorum_member::flags::{identity_from_flags, level_max, members_from_flags, t
 use kuorum_member::layout::STORE_TEMPORARY;
 use kuorum_member::takeover_layout;
 use kuorum_snapshot::encryption::DecryptionKeys;
-use kuorum_snapshot::{RestoreSource, RestoreSummary, RestoreTarget};
+use kuorum_snapshot::{RestoreError, RestoreSource, RestoreSummary, RestoreTarget};
 use kuorum_state::cluster::{Feature, MemberIdentity, Members, RESTORED_TERM};
 use kuorum_store::mvcc::filter::CompactionFloor;
 use kuorum_store::mvcc::{self, LastApplied, MvccOptions, Store};
@@ -122,6 +122,9 @@ pub fn open_snapshot<'a>(
     let opened = if is_backups(&from.file) {
         BackupReader::new(BackupPlace::Directory(&from.file), keys).restore(request, initial_members)
     } else if request.point != RestorePoint::Newest {
+        // With a mistyped path, the flags are not the mistake.
+        from.file.metadata().map_err(RestoreError::Open).with_context(|| name.clone())?;
+
         let revision_flag = flag_style.flag("revision");
         let time_flag = flag_style.flag("time");
         bail!(
@@ -134,7 +137,13 @@ pub fn open_snapshot<'a>(
         RestoreSource::open_for_restore(&from.file, &keys)
     };
 
-    let incoming = opened.context(name)?;
+    let incoming = match opened {
+        // This advice does not fit the database in a data directory of etcd.
+        Err(error @ RestoreError::File(_)) if error.is_corruption() && from.file.is_file() => {
+            bail!("{name}: {error}; copy the snapshot again from its source, or use another snapshot")
+        }
+        other => other.context(name)?,
+    };
     Ok(input_of(from, incoming))
 }
 

@@ -66,6 +66,8 @@ pub struct DecryptionKeys {
     file_keys: BTreeMap<String, format::FileKey>,
     /// The flag that takes an identity file, unless that is `--identity`.
     flag: Option<String>,
+    /// The identity file that the keys were read from, for errors.
+    path: Option<PathBuf>,
 }
 
 /// Why an identity file can't be used. The text never quotes a key.
@@ -118,7 +120,8 @@ impl DecryptionKeys {
         let Some(path) = path else { return Ok(Self::default()) };
         let text = files::named::read_text(path)
             .map_err(|source| KeyFileError::Unreadable { path: path.to_owned(), source })?;
-        Self::parse(&text).map_err(|source| KeyFileError::Invalid { path: path.to_owned(), source })
+        let keys = Self::parse(&text).map_err(|source| KeyFileError::Invalid { path: path.to_owned(), source })?;
+        Ok(Self { path: Some(path.to_owned()), ..keys })
     }
 
     /// Parses identities or file keys, one per line. Lines that begin with `#` are comments.
@@ -352,7 +355,7 @@ fn decrypt<R: Read>(head: &[u8], source: R, keys: &DecryptionKeys) -> io::Result
         DecryptError::NoMatchingKeys if keys.is_empty() => {
             invalid(NoKey::NoneGiven { flag: keys.flag.as_deref().unwrap_or("--identity").to_owned() })
         }
-        DecryptError::NoMatchingKeys => invalid(NoKey::NoneFits),
+        DecryptError::NoMatchingKeys => invalid(NoKey::NoneFits { path: keys.path.clone() }),
         DecryptError::Io(error) => unify_corruption(error),
         _ => corrupt(),
     })
@@ -384,14 +387,19 @@ fn invalid(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
 #[derive(Debug)]
 enum NoKey {
     NoneGiven { flag: String },
-    NoneFits,
+    NoneFits { path: Option<PathBuf> },
 }
 
 impl fmt::Display for NoKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoneGiven { flag } => write!(f, "the file is encrypted: pass the age secret key file with {flag}"),
-            Self::NoneFits => f.write_str(
+            Self::NoneFits { path: Some(path) } => write!(
+                f,
+                "the key file {} has no matching key: add the age secret key that the data was encrypted for",
+                path.display()
+            ),
+            Self::NoneFits { path: None } => f.write_str(
                 "the file is encrypted, and none of the keys opens it: add the age secret key that it was encrypted \
                  for to the identity file",
             ),

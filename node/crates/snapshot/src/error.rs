@@ -120,6 +120,12 @@ impl From<io::Error> for RestoreError {
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Open(error) if error.kind() == io::ErrorKind::NotFound => {
+                write!(f, "can't be opened: {error}; check the path, and that its volume is mounted")
+            }
+            Self::Open(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                write!(f, "can't be opened: {error}; give the user that runs Kuorum read access")
+            }
             Self::Open(error) => write!(f, "can't be opened ({error})"),
             Self::File(error) => error.fmt(f),
             Self::Wal(reason) => write!(f, "the WAL does not continue from the database: {reason}"),
@@ -173,6 +179,9 @@ impl fmt::Display for RestoreError {
                  cluster with `etcdctl make-mirror`"
             ),
             Self::Mismatch => write!(f, "the restored store differs from its source; check the disk, and try again"),
+            Self::Disk(error) if error.kind() == io::ErrorKind::StorageFull => {
+                write!(f, "the restored store can't be written to the disk ({error}): use a disk with more free space")
+            }
             Self::Disk(error) => write!(f, "the restored store can't be written to the disk ({error})"),
             Self::Storage(error @ StorageError::TooNew { .. }) => error.fmt(f),
             Self::Storage(error) => {

@@ -1,5 +1,6 @@
 //! The messages with which a restore is refused. Each gives the reason, and a next step if there is one.
 
+use kuorum_base::clock::date;
 use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
@@ -77,6 +78,14 @@ impl Reading<'_> {
             return self.refuse_without_offer(reason);
         };
 
+        let flags = self.flags_for(end);
+        let key_advice = self.key_advice(end);
+        let text = format!("{reason}; {key_advice}to restore the newest state before that, add {flags}");
+        NoRoute { text, fallback: backups_of(&route), kind: reason.kind }
+    }
+
+    /// Returns the flags that choose the state at the end of a backup.
+    fn flags_for(&self, end: &ExistingBackup) -> String {
         let flag_style = self.request.flag_style;
         let mut flags = format!("{} {}", flag_style.flag("revision"), end.revision);
         let cluster_names = self.inventory.cluster_names();
@@ -85,10 +94,7 @@ impl Reading<'_> {
         {
             flags = format!("{flags} {} {name:x}", flag_style.flag("cluster"));
         }
-
-        let key_advice = self.key_advice(end);
-        let text = format!("{reason}; {key_advice}to restore the newest state before that, add {flags}");
-        NoRoute { text, fallback: backups_of(&route), kind: reason.kind }
+        flags
     }
 
     /// Refuses a restore when no backup at all can be read.
@@ -130,8 +136,12 @@ impl Reading<'_> {
             (None, None) => None,
         };
         let mut problem = match axis {
-            Axis::Revision => "no backup reaches that revision".to_owned(),
-            Axis::Time => "no backup reaches that time".to_owned(),
+            Axis::Revision => format!("no backup reaches revision {wanted}"),
+            Axis::Time => {
+                let at_ms = wanted.cast_unsigned();
+                let remark = if at_ms > self.unix_ms { " (in the future)" } else { "" };
+                format!("no backup reaches the time {}{remark}", date::exact(at_ms))
+            }
         };
         let cause = self.why_out_of_reach(axis, wanted, before);
         if let Some(cause) = &cause {
@@ -147,7 +157,12 @@ impl Reading<'_> {
             None => NO_FULL_BACKUP.to_owned(),
         };
         if let Some(moved) = before.and_then(|end| self.inventory.move_of(end.branch)) {
+            // The other target may have the wanted point, so no earlier state is advised.
             text = format!("{text}; {moved}");
+        } else if before.is_some() || after.is_some() {
+            let mut choices: Vec<String> = before.into_iter().chain(after).map(|end| self.flags_for(end)).collect();
+            choices.dedup();
+            text = format!("{text}; to accept that, give {} instead", choices.join(" or "));
         }
         NoRoute { fallback: backups_of(&fallback), ..text.into() }
     }

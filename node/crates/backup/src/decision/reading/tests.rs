@@ -124,10 +124,10 @@ fn a_restore_point_is_reached_by_the_newest_chain_that_has_it() {
         assert_eq!(chain_shape(&inventory, point), Ok(expected), "{point:?}");
     }
     for (point, nearest) in [
-        (revision(99), "is revision 100 at 1970-01-01T00:10:00Z"),
-        (minute(9), "is revision 100 at 1970-01-01T00:10:00Z"),
-        (revision(401), "is revision 400 at 1970-01-01T00:40:00Z"),
-        (minute(41), "is revision 400 at 1970-01-01T00:40:00Z"),
+        (revision(99), "is revision 100 at 1970-01-01T00:10:00Z; to accept that, give --revision 100 instead"),
+        (minute(9), "is revision 100 at 1970-01-01T00:10:00Z; to accept that, give --revision 100 instead"),
+        (revision(401), "is revision 400 at 1970-01-01T00:40:00Z; to accept that, give --revision 400 instead"),
+        (minute(41), "is revision 400 at 1970-01-01T00:40:00Z; to accept that, give --revision 400 instead"),
     ] {
         let message = chain_shape(&inventory, point).unwrap_err();
         assert!(message.ends_with(nearest) && !message.contains("since"), "{message}");
@@ -234,7 +234,9 @@ fn a_broken_chain_that_was_replaced_does_not_count() {
     assert_eq!(chain_shape(&inventory(&objects), RestorePoint::Newest), Ok((300, 1)));
     let message = chain_shape(&inventory(&objects), revision(150)).unwrap_err();
     let nearest = "r200-increment is missing: the nearest that can be restored is revision 100 at \
-        1970-01-01T00:10:00Z, or revision 300 at 1970-01-01T00:30:00Z";
+        1970-01-01T00:10:00Z, or revision 300 at 1970-01-01T00:30:00Z; to accept that, give --revision 100 or \
+        --revision 300 instead";
+    assert!(message.starts_with("no backup reaches revision 150, since "), "{message}");
     assert!(message.ends_with(nearest), "{message}");
 }
 

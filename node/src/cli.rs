@@ -137,8 +137,7 @@ fn run_command(
     }
     match (name, path.as_str()) {
         ("quota", _) => output::say(&format!("kuorum quota: {error:#}")),
-        (_, " backup restore") => say(&format!("kuorum snapshot restore: {error:#}")),
-        ("snapshot" | "member", _) => say(&format!("kuorum{path}: {error:#}")),
+        ("snapshot" | "member", _) | (_, " backup restore") => say(&format!("kuorum{path}: {error:#}")),
         _ => output::say(&format!("kuorum{path}: {error:#}")),
     }
     // For `replay`, 1 means that verdicts differ.
@@ -165,7 +164,12 @@ fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
     if let Ok(Cli::Keys(keys)) = &mut parsed {
         keys.words = arguments;
     }
-    (path, parsed.map_err(|error| if error.use_stderr() { UsageError::from(error).into() } else { error.into() }))
+    let parsed: Result<Cli> = match parsed {
+        Ok(cli) => Ok(cli),
+        Err(error) if error.use_stderr() => Err(mistyped::usage_error(&path, error).into()),
+        Err(help) => Err(help.into()),
+    };
+    (path, parsed)
 }
 
 /// Runs a parsed command. The caller must print an error. After `Ok`, nothing is left to print.

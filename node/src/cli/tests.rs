@@ -190,6 +190,7 @@ fn a_usage_error_is_one_line_with_a_hint_and_no_password() {
         ("plugin --endpoint a:1 list", "did you mean '--endpoints'?"),
         ("plugin list --output jsn", "did you mean 'json'?"),
         ("member rebuild --data-dri d", "did you mean '--data-dir'?"),
+        ("member list --endpoints a:1", "'member list' is a command of etcdctl"),
         ("member replace c", "--with <NAME=PEER_URL>"),
         ("member replace c --with d=http://root:secret@h:1", "must be one URL"),
         ("plugin inspect n --output", "a value is required for '--output"),
@@ -233,6 +234,16 @@ fn other_arguments_are_left_to_the_server() {
     assert_eq!((hint("-nmae"), hint("--zzz")), (Some("did you mean '--name'?".to_owned()), None));
     let advice = "--enable-v2 was removed in etcd 3.6: there is no v2 API, so leave it out";
     assert_eq!(hint("--enable-v2=false").as_deref(), Some(advice));
+    for (argument, part) in [
+        ("put", "'put' is a command of etcdctl"),
+        ("status", "the command comes first"),
+        ("--endpoints=a:1", "the command comes first"),
+        ("--quota-backend-bytes=8GB", "a whole number of bytes"),
+        ("--backup-interval=10", "a duration with a unit"),
+        ("--initial-cluster-state=old", "one of: new, existing"),
+    ] {
+        assert!(hint(argument).is_some_and(|text| text.contains(part)), "{argument}");
+    }
 }
 
 #[test]

@@ -254,13 +254,28 @@ pub enum FlagFailure<'a> {
     Undefined {
         name: &'a str,
     },
+    /// The flag with this name refuses its value, and the message does not say what it takes.
+    BadValue {
+        name: &'a str,
+    },
+    /// This word stands where a flag is expected.
+    NotAFlag {
+        word: &'a str,
+    },
     Other,
 }
 
 impl<'a> FlagFailure<'a> {
     pub fn classify(message: &'a str) -> Self {
-        match message.strip_prefix(UNDEFINED_FLAG) {
-            Some(name) => Self::Undefined { name },
+        if let Some(name) = message.strip_prefix(UNDEFINED_FLAG) {
+            return Self::Undefined { name };
+        }
+        if let Some(quoted) = message.strip_suffix(" is not a valid flag") {
+            return Self::NotAFlag { word: quoted.trim_matches('"') };
+        }
+        let head = message.strip_suffix(": parse error").or_else(|| message.strip_suffix(": invalid value"));
+        match head.and_then(|head| head.rsplit_once(" for flag -")) {
+            Some((_, name)) => Self::BadValue { name },
             None => Self::Other,
         }
     }

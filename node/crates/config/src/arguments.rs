@@ -109,6 +109,23 @@ fn value(flag: &'static Flag, text: Option<String>) -> Result<FlagValue> {
     })
 }
 
+/// Says which values a flag takes, since etcd's error does not. `name` has no leading dashes.
+pub fn value_advice(name: &str) -> Option<String> {
+    let flag = flags::find(name)?;
+    let default = flag.default;
+    let expected = match flag.kind {
+        FlagKind::Unsigned | FlagKind::Signed if name.ends_with("-bytes") => {
+            "a whole number of bytes without a unit: 1 MiB is 1048576, and 1 GiB is 1073741824".to_owned()
+        }
+        FlagKind::Unsigned => format!("a whole number of 0 or more, without a unit; the default is {default}"),
+        FlagKind::Signed => format!("a whole number without a unit; the default is {default}"),
+        FlagKind::Duration => "a duration with a unit, such as 500ms, 30s, 10m or 24h".to_owned(),
+        FlagKind::OneOf(choices) => format!("one of: {}", choices.join(", ")),
+        _ => return None,
+    };
+    Some(format!("--{name} takes {expected}"))
+}
+
 fn not_a_flag(word: &str) -> ConfigError {
     refused(format!("{word:?} is not a valid flag"))
 }

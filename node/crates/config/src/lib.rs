@@ -40,6 +40,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use arguments::value_advice;
 pub use audit::{AuditConfig, AuditRule};
 pub use bootstrap::{discovered_cluster, member_list};
 pub use discovery::{Discovery, DnsConfig, RegistryConfig};

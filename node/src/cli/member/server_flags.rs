@@ -11,7 +11,7 @@ use clap::Args;
 use kuorum_client::usage::UsageError;
 use kuorum_config::{Command, Config, Options};
 
-use crate::cli::server_flag_hint;
+use crate::cli::mistyped::flag_hint;
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct ServerFlags {
@@ -36,7 +36,7 @@ impl ServerFlags {
         match kuorum_config::parse_with_options(flags.into_iter(), environment) {
             Ok((Command::Serve(config, _), options)) => Ok(Some((config, options))),
             Ok((Command::PrintHelp(_) | Command::PrintVersion, _)) => Ok(None),
-            Err(error) => match server_flag_hint(&error) {
+            Err(error) => match flag_hint(&error) {
                 Some(hint) => Err(UsageError(format!("{error} ({hint})"))),
                 None => Err(UsageError(error.to_string())),
             },

@@ -98,7 +98,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
     let security = load_tls(config)?;
     let member_state = SharedMemberState::new(config, options);
     // A running etcd has the ports.
-    let listeners = (!follow::is_needed(config)?).then(|| rpc::bind(&config.listen, &security)).transpose()?;
+    let listeners = (!follow::is_needed(config)?).then(|| api::bind(&config.listen, &security)).transpose()?;
     let listeners = listeners.map(|bound| bound.telling(&member_state)).transpose()?;
     let audit = config.audit.as_ref().map(AuditLog::start).transpose()?;
     let mut signals = signals::watch(audit.clone())?;

@@ -13,10 +13,12 @@ use kuorum_api::service::{self, Node};
 use kuorum_base::machine;
 use kuorum_base::{fatal, info};
 use kuorum_config::Config;
+use kuorum_config::ListenConfig;
 use kuorum_config::Options;
 use kuorum_lifecycle::dir::MemberDir;
 use kuorum_lifecycle::running::comparison;
 use kuorum_member::flags::request_timeout;
+use kuorum_net::tls::MemberTls;
 use kuorum_policy::jobs::FlagPolicies;
 use kuorum_proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use kuorum_state::admission::Admitter;
@@ -41,6 +43,29 @@ pub(super) struct ApiStartParts {
     pub(super) data_dir_id: u64,
     /// Applied before any client is served.
     pub(super) policies: Option<PendingPolicies>,
+}
+
+/// Binds the listeners. If a port is in use, etcd's error is followed by the flag that has the port.
+pub(super) fn bind(listen: &ListenConfig, tls: &MemberTls) -> anyhow::Result<BoundListeners> {
+    rpc::bind(listen, tls).map_err(|error| {
+        let Some(address) = error.address_in_use() else { return anyhow::Error::new(error) };
+        let mut flags = Vec::new();
+        for (flag, urls) in [
+            ("--listen-peer-urls", &listen.peer),
+            ("--listen-client-urls", &listen.client),
+            ("--listen-client-http-urls", &listen.client_http),
+            ("--listen-metrics-urls", &listen.metrics),
+        ] {
+            if urls.iter().any(|url| url.socket_address() == Some(address)) {
+                flags.push(flag);
+            }
+        }
+        let names = flags.join(" and ");
+        if flags.len() > 1 {
+            return anyhow::anyhow!("{error}; {names} have this address: give each its own port");
+        }
+        anyhow::anyhow!("{error}; check whether etcd or another member runs here, or choose a free port in {names}")
+    })
 }
 
 /// Builds the state that request handlers share.

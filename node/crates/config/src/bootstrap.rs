@@ -38,12 +38,22 @@ pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConf
     let listed = members.get(name).filter(|_| !cluster.joins_existing);
     cluster.elsewhere = listed.and_then(|listed| local_url_mismatch(name, listed, advertised));
     cluster.unfit = match members.contains_key(name) {
-        false => Some(format!("couldn't find local name {name:?} in the initial cluster configuration")),
+        false => Some(missing_name(name, &members)),
         true => has_duplicate_url(&members)
             .then(|| format!("initial cluster {} has duplicate url", format_cluster(&members))),
     };
     members.entry(name.to_owned()).or_insert_with(|| advertised.clone());
     cluster.initial = members;
+}
+
+/// Returns etcd's error for a `--name` that is not in `--initial-cluster`, followed by the names that are.
+fn missing_name(name: &str, members: &BTreeMap<String, Vec<Url>>) -> String {
+    let names: Vec<String> = members.keys().map(|listed| format!("{listed:?}")).collect();
+    let names = if names.is_empty() { "no member".to_owned() } else { names.join(", ") };
+    format!(
+        "couldn't find local name {name:?} in the initial cluster configuration; --initial-cluster lists {names}: add \
+         this member to it, or correct --name"
+    )
 }
 
 pub(super) fn options(settings: &Settings, config: &Config) -> Result<Options> {

@@ -270,7 +270,11 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
              --initial-advertise-peer-urls=http://127.0.0.1:2398 \
              (len([\"http://127.0.0.1:2398\"]) != len([\"http://127.0.0.1:2396\" \"http://127.0.0.1:2398\"]))",
         ),
-        ("--initial-cluster=", "couldn't find local name \"default\" in the initial cluster configuration"),
+        (
+            "--initial-cluster=",
+            "couldn't find local name \"default\" in the initial cluster configuration; --initial-cluster lists no \
+             member: add this member to it, or correct --name",
+        ),
         (
             "--initial-cluster=default=http://127.0.0.1:2398,b=http://127.0.0.1:2398",
             "initial cluster b=http://127.0.0.1:2398,default=http://127.0.0.1:2398 has duplicate url",
@@ -280,7 +284,10 @@ fn a_member_that_moved_starts_with_its_old_cluster_and_no_new_one_does() {
     }
     for name in ["abc", ""] {
         let flags = [&format!("--name={name}"), "--initial-cluster=default=http://127.0.0.1:2398", PEERS];
-        let expected = format!("couldn't find local name {name:?} in the initial cluster configuration");
+        let expected = format!(
+            "couldn't find local name {name:?} in the initial cluster configuration; --initial-cluster lists \
+             \"default\": add this member to it, or correct --name"
+        );
         assert_eq!(config(&flags).cluster.unfit, Some(expected));
     }
     // A joining member's URLs are already known to the cluster.

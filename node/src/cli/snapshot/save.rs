@@ -50,6 +50,12 @@ pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) 
     // Others must not read the file, since it holds all keys.
     let out = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&part);
     let unwritable = || format!("{} can't be written", part.display());
+    if let Err(error) = &out
+        && error.kind() == io::ErrorKind::NotFound
+        && let Some(dir) = part.parent().filter(|dir| !dir.as_os_str().is_empty() && !dir.exists())
+    {
+        bail!("{}: {error}; create the directory {} first", unwritable(), dir.display());
+    }
     let out = out.with_context(unwritable)?;
     if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) {
         bail!(

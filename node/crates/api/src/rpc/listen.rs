@@ -51,6 +51,13 @@ pub struct BindError {
     source: io::Error,
 }
 
+impl BindError {
+    /// Returns the TCP address, if the cause is that it is already in use.
+    pub fn address_in_use(&self) -> Option<SocketAddr> {
+        self.address.filter(|_| self.source.kind() == ErrorKind::AddrInUse)
+    }
+}
+
 impl fmt::Display for BindError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { url, address, source } = self;

@@ -11,16 +11,10 @@
 //!
 //! # Terms
 //!
-//! - A *target* is the storage that has the backups. An *object* is a backup, a tail segment or a marker in it. A
-//!   *listing* is the metadata of all its objects.
-//! - A *full backup* is a snapshot of the store. An *increment* has the Raft entries since another backup, its *base*.
-//! - A *chain* is a full backup and the increments that build on it.
-//! - The *tail* is the writes since the newest backup. They are uploaded every few seconds, as *tail segments*.
-//! - A *marker* is a small object that records one fact about a backup, for example that it was verified.
-//! - A *branch* is the objects that come from one Raft log, see [`crate::history`].
+//! The [crate root](crate) defines the common terms.
+//!
 //! - A *route* is the objects that a restore reads, in their order.
 //! - To *read back* an object is to download it and to check its checksums.
-//! - The *owner* is the member that took the newest backup. Another member takes over only when its *turn* comes.
 //!
 //! # Invariants
 //!

@@ -2,7 +2,7 @@
 //!
 //! # Terms
 //!
-//! [`crate::decision`] defines *chain*, *tail segment* and *marker*. These terms are those of the crate `lifecycle`:
+//! The [crate root](crate) defines the common terms. These terms are those of the crate `lifecycle`:
 //!
 //! - A *history* is all data that goes back to one bootstrap. A restore bootstraps a cluster too.
 //! - A history *forks* when a data directory is rolled back or copied, and with `--force-new-cluster`.

@@ -12,14 +12,8 @@
 //!                  restore                     replays backups up to a revision or a time
 //! ```
 //!
-//! A full backup is a snapshot in etcd's format. An increment (incremental backup) holds the Raft entries applied since
-//! its base. A chain is a full backup and the increments that build on it. A restore replays them up to the restore
-//! point. So nothing depends on the MVCC history in the store: clients compact it every few minutes, and no compaction
-//! waits for a backup.
-//!
-//! The tap hands each applied entry to the collector, which appends it to the spool. The tail is the entries after the
-//! newest backup, uploaded as small tail segments. A branch is the backups of one Raft log. A marker is a small object
-//! in the target that records a fact about a backup, such as "verified" or "corrupt".
+//! A restore loads a snapshot, and replays Raft entries up to the restore point. So nothing depends on the MVCC history
+//! in the store: clients compact it every few minutes, and no compaction waits for a backup.
 //!
 //! Backups may be encrypted to age recipients, see [`kuorum_snapshot::encryption`].
 //!
@@ -29,6 +23,27 @@
 //!
 //! The threads and the restore only gather facts and act. The [`decision`]s are pure functions. This crate
 //! changes replicated state only through proposals. It knows nothing of connections or of the gRPC services.
+//!
+//! # Terms
+//!
+//! - A *target* is the storage that has the backups. An *object* is a backup, a tail segment or a marker in it. A
+//!   *listing* is the metadata of all its objects.
+//! - The *spool* holds applied Raft entries on this member's disk until they are backed up. The *tap* hands each entry
+//!   to the *collector*, which appends it there.
+//! - A *full backup* is a snapshot in etcd's format. An *increment* (incremental backup) has the Raft entries since
+//!   another backup, its *base*.
+//! - A *chain* is a full backup and the increments that build on it. It *ends* when no increment can be added, for
+//!   example because entries are missing. The next backup is then a full one.
+//! - The *tail* is the writes since the newest backup. They are uploaded every few seconds, as small *tail segments*.
+//! - A *branch* is the line of backups from one Raft log. After `--force-new-cluster` or a rollback of its data
+//!   directory, a member may have other entries at the same indexes. So it *forks*: it *leaves* its branch for a new
+//!   one, and no restore mixes the two.
+//! - The *owner* is the member that took the newest backup, and it takes the next one. Another member takes over only
+//!   when its *turn* comes.
+//! - A *marker* is a small object that records one fact, such as that a backup is verified or corrupt. To *mark* is to
+//!   write one.
+//! - A member *leaves* a target when it is configured with another. It marks the *former* target as outdated, so that a
+//!   restore from there learns of the *move*.
 
 mod blobs;
 mod block;
@@ -224,15 +239,16 @@ fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupSt
     state
 }
 
-/// Records `--force-new-cluster`, so that this member's backups begin a new branch. `dir` holds the backup state. Call
-/// it before the threads start.
+/// Records `--force-new-cluster`, so that this member's next backups are kept apart from the old cluster's, as a new
+/// branch. `dir` holds the backup state. Call it before the threads start.
 pub fn record_force(dir: &Path, point: ForcePoint) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     BackupState::read(&LocalPath::on_disk(dir)).set_forced(point)
 }
 
 impl BackupThreads {
-    /// Spools the last applied entries for the next start, and adds them to the tail. Call it after apply has stopped.
+    /// Saves the last applied entries at shutdown: on disk for the next backup, and in the target if writes are
+    /// uploaded between backups (the tail). Call it after apply has stopped.
     pub fn finish(self) {
         self.collector.collect();
         // If the sync fails, the next start reads the entries from the WAL.

@@ -116,7 +116,8 @@ impl Marker {
     }
 }
 
-/// The end of a branch in the target that has replaced the marker's own. It prints as a part of the marker's format.
+/// The Raft log (branch) and the index that the backups have reached in the target that has replaced the marker's own.
+/// It prints as a part of the marker's format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SuccessorEnd {
     pub(crate) branch: u64,

@@ -236,7 +236,7 @@ impl BackupRunner {
         self.select_branch(&self.all_backups());
     }
 
-    /// Caches the backups of this member's branch out of `all`, and publishes what follows from them.
+    /// Caches the backups out of `all` that come from this member's Raft log, and publishes what follows from them.
     fn select_branch(&mut self, all: &[ExistingBackup]) {
         let mut backups: Vec<ExistingBackup> =
             all.iter().filter(|backup| backup.branch == self.listing.branch).cloned().collect();

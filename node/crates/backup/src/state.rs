@@ -52,7 +52,7 @@ impl fmt::Display for LostBackups {
     }
 }
 
-/// The end of a branch that reaches further than this member did when it was forced or rolled back.
+/// The end of the backed-up writes that this member does not have, since it was forced or rolled back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LaterWrites {
     pub branch: u64,
@@ -116,7 +116,7 @@ struct StateFile {
     /// True from `--force-new-cluster` until this member's next backup.
     #[serde(default)]
     is_forced: bool,
-    /// True until this member has left all branches in its target, after a rollback or `--force-new-cluster`.
+    /// True from a rollback or `--force-new-cluster` until this member has started a separate line of backups.
     #[serde(default)]
     must_fork: bool,
     /// Set from `--force-new-cluster` until the next listing, which turns it into `fork`.
@@ -124,7 +124,7 @@ struct StateFile {
     force_point: Option<ForcePoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fork: Option<Fork>,
-    /// The branches that this member left at its last fork, the newest first.
+    /// The branches that this member gave up at its last fork and must not continue, the newest first.
     #[serde(default, rename = "left_histories")]
     left_branches: Vec<u64>,
     /// The writes that this member left behind at a fork, until an operator accepts their loss.
@@ -225,7 +225,8 @@ impl BackupState {
         self.content.force_point.as_ref()
     }
 
-    /// Returns the fork at which the present branch began. `None` unless a forced start of this member began it.
+    /// Returns where `--force-new-cluster` split this member's backups from the old cluster's. `None` unless a forced
+    /// start of this member began the present branch.
     pub(crate) fn forced_fork(&self) -> Option<&Fork> {
         self.content.fork.as_ref().filter(|fork| Some(fork.child) == self.content.branch)
     }
@@ -238,13 +239,14 @@ impl BackupState {
         self.content.must_fork
     }
 
-    /// Makes the next listing begin a new branch.
+    /// Makes the next listing start a separate line of backups (a branch), which builds on no earlier backup.
     pub(crate) fn require_fork(&mut self) -> io::Result<()> {
         self.update(|content| content.must_fork = true)
     }
 
-    /// Begins a new branch. Records that this member has left its present branch, and the branches of `backups`, which
-    /// must be sorted by id.
+    /// Starts a separate line of backups, `branch`, since this member's Raft log may no longer match the earlier
+    /// backups. Records that it must not continue its present branch, or those of `backups`, which must be sorted by
+    /// id.
     pub(crate) fn fork(&mut self, branch: u64, backups: &[ExistingBackup]) -> io::Result<()> {
         self.update(|content| {
             let mut left_branches = Vec::new();
@@ -273,7 +275,7 @@ impl BackupState {
         self.update(|content| content.later_writes = later_writes)
     }
 
-    /// Returns true if this member left the branch at its last fork.
+    /// Returns true if this member gave up this line of backups at its last fork, and so must not add to it.
     pub(crate) fn has_left(&self, branch: u64) -> bool {
         self.content.left_branches.contains(&branch)
     }

@@ -200,7 +200,7 @@ impl TailHandle {
         }
     }
 
-    /// Records that this member has a target, and the age that its schedule allows.
+    /// Records that this member has a target, and how long its schedule may leave a write without a backup.
     pub(crate) fn set_schedule(&self, limit_ms: Option<u64>) {
         let mut state = self.state.lock();
         state.schedule_limit_ms = limit_ms;

@@ -55,6 +55,7 @@ pub(crate) struct Situation<'a> {
     /// The last backup of the newest chain.
     pub(crate) newest: Option<&'a ExistingBackup>,
     pub(crate) ages: BackupAges,
+    /// The reason why this member's next backup must be a full one. `None` if an increment will do, or without backups.
     pub(crate) chain_end: Option<ChainEnd>,
     /// False for a while after this member has begun a chain unasked.
     pub(crate) may_begin_chain: bool,
@@ -65,7 +66,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) tail: TailFacts,
     /// True if a restore would take another cluster or another target for this one's successor.
     pub(crate) is_overshadowed: bool,
-    /// True if this member took the newest backup.
+    /// True if this member took the newest backup, and so should take the next one.
     pub(crate) owns_newest: bool,
     /// True if increments of the previous chain have overtaken this member's full backup while it was written.
     pub(crate) trails_old_chain: bool,
@@ -100,7 +101,7 @@ pub(crate) enum Scheduler {
     },
 }
 
-/// Why this member can't add an increment to the newest chain.
+/// Why this member's next backup must be a full one: it can't add an increment to the newest chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChainEnd {
     /// A backup of the chain is corrupt, or differs from the store.

@@ -10,7 +10,7 @@ use super::Branches;
 use crate::marker::{MarkerId, MarkerKind, SuccessorEnd};
 use crate::target::ListedObject;
 
-/// A marker that counts: the newer backups of a branch are in another target.
+/// A notice in a target that a cluster's newer backups are in another target.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
     pub(crate) marker: MarkerId,
@@ -20,8 +20,9 @@ pub struct Move {
     pub(crate) place: Option<String>,
 }
 
-/// Returns the move of each branch whose newer backups are in another target. A marker counts even if its content is
-/// corrupt, since the listing has the facts.
+/// Finds out whether this target is outdated: returns a move for each line of backups (branch) that has continued to a
+/// higher Raft index in another target. A marker counts even if its content is corrupt, since its listed metadata has
+/// the branch and the index.
 pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> {
     let mut moves: Vec<Move> = objects.iter().filter_map(Move::of).collect();
     moves.retain(|moved| moved.end.is_ahead_of(branches));
@@ -34,7 +35,7 @@ pub(crate) fn moves(objects: &[ListedObject], branches: &Branches) -> Vec<Move> 
 }
 
 impl SuccessorEnd {
-    /// Returns true if `branches` has the same branch, and the successor reaches further in it.
+    /// Returns true if the new target has later entries of the same Raft log than the target with `branches`.
     pub(crate) fn is_ahead_of(self, branches: &Branches) -> bool {
         branches.get(self.branch).is_some_and(|own| own.newest.index < self.index)
     }

@@ -44,7 +44,8 @@ impl OwnBootstrap {
 }
 
 impl BackupRunner {
-    /// Works out the parent of this member's branch, and publishes the branch with its ancestors.
+    /// Works out the state from which this cluster was restored or forced, and publishes this member's branch with its
+    /// ancestors.
     pub(super) fn find_parent(&mut self, branches: &Branches) {
         // A member that joined later knows the parent only from the backups.
         let listed = branches.get(self.listing.branch).and_then(|own| own.parent);

@@ -14,8 +14,8 @@ use crate::state::{ForcePoint, Fork, LaterWrites};
 use crate::writer::BackupError;
 
 impl BackupRunner {
-    /// Returns the branch that this member's backups belong to, and persists it once it is certain. `all` has the
-    /// backups of every branch with this cluster's id.
+    /// Decides which line of backups (branch) in the target comes from this member's Raft log, or picks an id for a new
+    /// one. Persists the choice once it is certain. `all` has the backups of every branch with this cluster's id.
     pub(super) fn choose_branch(&mut self, all: &[ExistingBackup]) -> Result<u64, BackupError> {
         if self.state.must_fork() {
             self.fork(all)?;
@@ -64,7 +64,8 @@ impl BackupRunner {
         Ok(branch)
     }
 
-    /// Begins a new branch, after a rollback of the data directory or `--force-new-cluster`.
+    /// Starts a separate line of backups, after a rollback of the data directory or `--force-new-cluster`. Reports the
+    /// writes that only the earlier backups have.
     fn fork(&mut self, all: &[ExistingBackup]) -> std::io::Result<()> {
         let child = self.deps.env.random();
         if let Some(point) = self.state.force_point().cloned() {

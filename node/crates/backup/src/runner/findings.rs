@@ -150,7 +150,8 @@ impl BackupRunner {
         marked.any(|digits| sha256.starts_with(digits)) || target.recorded_hash(id).is_some()
     }
 
-    /// Writes a pass marker for a chain that was found intact, and deletes the markers that the new one supersedes.
+    /// Records in the target that a full backup and its increments were found intact, and deletes the markers that this
+    /// pass marker supersedes.
     pub(super) fn mark_chain(
         &mut self,
         target: &mut dyn Target,

@@ -86,7 +86,8 @@ impl BackupRunner {
         own.is_some_and(|moved| moved.end.index <= self.deps.env.raft().applied.get())
     }
 
-    /// Tries to mark one former target, if an attempt is due. Publishes the first failure among the former targets.
+    /// Tries to record in one previously configured target that its backups are outdated, if an attempt is due.
+    /// Publishes the first failure among the former targets.
     pub(super) fn mark_former_target(&mut self, chosen: &ChosenTarget) -> io::Result<()> {
         if !self.tailing.is_listed(chosen.settings) {
             return Ok(());
@@ -122,7 +123,7 @@ impl BackupRunner {
         }
     }
 
-    /// Forgets the former targets that could not be marked. Call it only with an operator's consent.
+    /// Forgets the former targets that could not be marked as outdated. Call it only with an operator's consent.
     pub(super) fn give_up_marking(&mut self) -> io::Result<()> {
         for former in self.leaving.former.extract_if(.., |former| former.failure.is_some()) {
             self.state.forget_unmarked(&former.used)?;

@@ -36,7 +36,8 @@ pub(super) struct NextRunTimes {
 }
 
 impl BackupRunner {
-    /// Does what is due: lists the target, deletes old backups, takes a backup, marks a former target, and verifies.
+    /// Runs one round of scheduled backups. Does what is due: lists the target, deletes old backups, takes a backup,
+    /// marks a previously configured target as outdated, and verifies.
     pub(super) fn step(&mut self) -> Result<(), BackupError> {
         let choice = self.deps.env.target();
         if matches!(choice, TargetChoice::None) {
@@ -229,8 +230,8 @@ impl BackupRunner {
         }
     }
 
-    /// Returns the reason why this member can't add an increment to the newest chain. `None` if it can, or if there is
-    /// no chain.
+    /// Returns the reason why this member's next backup must be a full one, and can't build on the newest backup.
+    /// `None` if an increment will do, or if there is no backup.
     pub(super) fn chain_end(&self) -> Option<ChainEnd> {
         let newest = self.listing.newest.as_ref()?;
         let are_recipients_new = self.state.recipients() != self.keys.own.digest();

@@ -100,8 +100,9 @@ impl BackupRunner {
         Err(BackupError::new("the catalog of backups can't be changed now: check `kuorum status`, and try again"))
     }
 
-    /// Takes the backup that an operator asks for. Returns the newest backup in its place, if that is only seconds old
-    /// and has all changes.
+    /// Takes the backup that an operator asks for: an incremental one, unless a full one is wanted or needed. Returns
+    /// the newest backup in place of an increment if this member took it seconds ago, it can be built on, and it has
+    /// all changes.
     fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
         // An entry that was just acknowledged may not be in the spool yet.
         self.deps.env.collect();

@@ -93,8 +93,8 @@ impl Tailing {
 }
 
 impl BackupRunner {
-    /// Publishes where the backups and the tail end, for the `tail` thread and for operators. Reports a lost tail
-    /// segment. Call it after each listing and each backup.
+    /// Publishes up to which write the target can restore, by its backups and the tail segments after them, for the
+    /// `tail` thread and for operators. Reports a lost tail segment. Call it after each listing and each backup.
     pub(super) fn publish_tail(&mut self) {
         let Self { deps, listing, tailing, state, record, keys, .. } = self;
         let base = continuity::base(&listing.backups);
@@ -176,8 +176,7 @@ impl BackupRunner {
         self.listing.list_at_ms = 0;
     }
 
-    /// Withdraws the published end of the backups if the target has changed. No write counts as backed up until the new
-    /// target is listed.
+    /// Stops counting writes as backed up if the configured target has changed, until the new target is listed.
     pub(super) fn leave_former_target(&self, settings: u64) {
         if self.listing.listed_ms.is_some() && settings != self.tailing.settings {
             self.deps.handle.tail.set_anchor(None);

@@ -38,7 +38,8 @@ pub(crate) struct Uploader {
 }
 
 impl Uploader {
-    /// Turns the tail on, and returns its uploader. Returns `None` without `--backup-tail-interval`.
+    /// Turns on the upload of writes between backups, and returns the uploader. Returns `None` without
+    /// `--backup-tail-interval`.
     pub(crate) fn enable(context: &Arc<Context>) -> Option<Self> {
         let interval_ms = context.settings.tail_interval_ms?;
         context.handle.tail.enable(context.settings.member_id, interval_ms);
@@ -50,7 +51,7 @@ impl Uploader {
         std::thread::Builder::new().name("tail".into()).spawn(move || self.run(&stop)).map(drop)
     }
 
-    /// Uploads the writes that are not in the tail yet, when the member stops. A failure is only logged.
+    /// Uploads the writes that are not in the target yet, when the member stops. A failure is only logged.
     pub(crate) fn finish(self) {
         if let Err(failure) = self.upload_rest_with_timeout() {
             warn!("the last writes of this member may be in no backup", reason = failure.to_string());

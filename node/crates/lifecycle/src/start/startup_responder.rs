@@ -78,7 +78,9 @@ impl StartupResponder {
         handshakes.push_front((handshake, Stopwatch::start()));
     }
 
-    /// Returns the voters that have dialled this process, and have asked for the member and the cluster of `data`.
+    /// Returns the voters that still count on this member, so that `--force-new-cluster` does not split a live cluster.
+    /// They are the peers, other than known learners, that have dialled this process and asked for the member and the
+    /// cluster of `data`.
     pub(super) fn calling_voters(&self, data: &DataSummary) -> Vec<Caller> {
         let mut callers = Vec::new();
         for (handshake, since) in &*self.handshakes.lock() {

@@ -194,7 +194,13 @@ impl EtcdMirror<'_> {
             };
             delay = if self.status.hashes() == Hashes::Agree { Duration::ZERO } else { 2 * delay };
             delay = delay.clamp(RESTART_DELAY_MIN, RESTART_DELAY_MAX);
-            warn!("following etcd restarts with a new copy of its data", reason = reason.clone(), after = delay);
+            warn!(
+                "following etcd restarts with a new copy of its data",
+                reason = reason.clone(),
+                after = delay,
+                remedy = "etcd is not affected. If it still runs, stop it only once the new copy has caught up. If \
+                          copies keep differing from etcd's database, report that as a bug"
+            );
             self.status.begin_again(reason);
         }
     }

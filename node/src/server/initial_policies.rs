@@ -112,7 +112,11 @@ impl PendingPolicies {
                 Progress::Waiting(what) => what,
                 Progress::Due => {
                     let Err(error) = self.apply(node, opener)? else { break };
-                    warn!("the initial policies are not applied yet", error = format!("{error:#}"));
+                    warn!(
+                        "the initial policies are not applied yet, so no clients are served; the member retries by \
+                         itself, and exits if it keeps failing while it leads and reaches all initial members",
+                        error = format!("{error:#}")
+                    );
                     std::thread::sleep(RETRY_DELAY);
                     // A lost leadership or initial member is no fault of the file.
                     failures += u32::from(matches!(progress(node), Progress::Due));
@@ -143,7 +147,10 @@ impl PendingPolicies {
         }
         let before_step = |step: &str| {
             if !matches!(progress(node), Progress::Due) {
-                bail!("the leader changed, or an initial member is unreachable");
+                bail!(
+                    "the leader changed, or an initial member is unreachable: if this repeats, check that all members \
+                     of --initial-cluster run and reach each other"
+                );
             }
             info!("applying the initial policies", step = step);
             Ok(())

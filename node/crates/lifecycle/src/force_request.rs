@@ -192,7 +192,10 @@ fn await_outcome(dir: &MemberDir) -> Result<()> {
                 );
             }
             Progress::Begun if !request.is_fresh(unix_ms()) => {
-                bail!("the forced start did not finish within ten minutes: see `kuorum status`, and the member's log")
+                bail!(
+                    "the forced start did not finish within ten minutes. This command stops waiting, but the member \
+                     may still be working on it: see `kuorum status`, and the member's log"
+                )
             }
             Progress::Requested | Progress::Begun => {}
         }

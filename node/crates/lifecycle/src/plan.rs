@@ -377,7 +377,9 @@ fn describe_answers<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
         descriptions.push(match answer {
             PeerAnswer::Silent(reason) => format!("{url}: {reason}"),
             PeerAnswer::Waiting { .. } => format!("{url}: it has no data"),
-            PeerAnswer::Holding(cluster, _) => format!("{url}: it waits with data of cluster {cluster}"),
+            PeerAnswer::Holding(cluster, _) => {
+                format!("{url}: it waits with data of cluster {cluster}, and its own log says why")
+            }
             PeerAnswer::Member(cluster) => {
                 format!("{url}: it is in cluster {}, and lists no member at this URL", cluster.history.cluster)
             }

@@ -75,15 +75,17 @@ pub fn bootstrap_store(
 pub fn members(store: &Store) -> Result<Members> {
     let level = Level::of_store(store)?;
 
-    let record = store.sys_get(cluster::MEMBERS_KEY)?.context("the store has no member list; restore a backup")?;
+    let with_advice =
+        |fault: &str| format!("{fault}; rebuild this member if the others have a quorum, or else restore a backup");
+    let record = store.sys_get(cluster::MEMBERS_KEY)?.with_context(|| with_advice("the store has no member list"))?;
     let removed = store.sys_get(cluster::REMOVED_KEY)?;
     let members = Members::from_records(&record, removed.as_deref())
-        .context("the store's member list can't be read; restore a backup")?;
+        .with_context(|| with_advice("the store's member list can't be read"))?;
 
     let versions = store.sys_get(cluster::VERSIONS_KEY)?;
     members
         .recover_versions(versions.as_deref())
-        .context("the store's record of member versions can't be read; restore a backup")?;
+        .with_context(|| with_advice("the store's record of member versions can't be read"))?;
     members.set_level(level);
     Ok(members)
 }

@@ -127,7 +127,8 @@ impl Review {
             Disposal::Keep(coverage) => {
                 if let Coverage::Lacking(reason) | Coverage::Unproved(reason) = &coverage {
                     warn!(
-                        "the former data is kept; see `kuorum status`",
+                        "the former data is kept, since it may have writes that the cluster lacks; see \
+                         `kuorum status` for the steps",
                         path = copy.path.clone(),
                         reason = reason.as_str()
                     );

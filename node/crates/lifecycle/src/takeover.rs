@@ -312,7 +312,9 @@ fn check_no_wal_is_left(legacy: &Config, member_dir: &MemberDir) -> Result<()> {
 
     if dir::has_wal(wal_dir)? && !member_dir.has_stores()? {
         bail!(
-            "{}: the WAL of a member whose directory {} is gone: put that directory back, or move this WAL away too",
+            "{}: the WAL of a member whose directory {} is gone: put that directory back, or mount its volume. If you \
+             move this WAL away too, this member loses every write since the takeover from etcd, and the earlier ones \
+             as well if etcd's files are gone. Only other members or a backup may still have those writes",
             wal_dir.display(),
             legacy.member.data_dir.display()
         );

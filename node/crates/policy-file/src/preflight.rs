@@ -116,8 +116,9 @@ impl Subject {
                 connection.call_if_known(async |client| client.try_upload(parts).await).await?
             }
         };
-        let skipped =
-            || vec!["the preflight check was skipped, since the member that was asked runs an older build".to_owned()];
+        let warning = "the preflight check was skipped, since the member that was asked runs an older build, so the \
+                       plugin's effects are unchecked: the check needs an upgraded member in --endpoints";
+        let skipped = || vec![warning.to_owned()];
         Ok(response.unwrap_or_else(|| PluginTrialResponse { warnings: skipped(), ..PluginTrialResponse::default() }))
     }
 }

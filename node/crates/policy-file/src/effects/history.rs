@@ -172,9 +172,14 @@ pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Opti
     }
     let has_flags = state.facts.as_ref().is_some_and(|facts| !facts.auto_compaction.is_empty());
     let effect = if has_flags || after.decider(PolicyKind::Compaction).is_none() {
-        format!("the history that {name} has kept may be compacted by --auto-compaction-retention")
+        format!(
+            "the history that {name} has kept may be compacted by --auto-compaction-retention: if you need that \
+             history, set a larger quota now"
+        )
     } else {
-        "no history is held after a change of the compaction policy".to_owned()
+        "no history is held after a change of the compaction policy, and a new policy may compact it at once: set a \
+         larger quota before such a change"
+            .to_owned()
     };
     Some(format!("the database uses at least {FALLBACK_QUOTA_PERCENT}% of this quota, so {effect}"))
 }

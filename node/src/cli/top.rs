@@ -79,7 +79,11 @@ pub(super) fn execute(TopArgs { prefix, depth, limit, window, output, cluster }:
         }
     }
     if !top.missing.is_empty() {
-        output::say(&format!("The calls to these members are missing: {}. See kuorum status.", top.missing.join(", ")));
+        output::say(&format!(
+            "These members sent no statistics, so the figures leave out the client calls that they served: {}. Check \
+             them with `kuorum status`.",
+            top.missing.join(", ")
+        ));
     }
     Ok(())
 }

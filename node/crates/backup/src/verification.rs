@@ -90,7 +90,11 @@ pub(crate) fn is_equal(restored: &VerifyOutput, expected: Option<MemberHash>) ->
         && expected.compacted.0 == restored.compacted
     {
         if expected.hash != restored.hash {
-            return Err(Fault::corrupt(format!("backup {} differs from this member's data", restored.id)));
+            return Err(Fault::corrupt(format!(
+                "backup {} differs from this member's data: a test restore has another hash at revision {}, so either \
+                 the backup or the member's data may be damaged",
+                restored.id, restored.revision
+            )));
         }
         return Ok(true);
     }

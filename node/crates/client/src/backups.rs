@@ -141,8 +141,16 @@ async fn list_others(
             let urls = members.usable(&other.client_ur_ls);
             let is_tls = |url: &str| url.starts_with("https://");
             let url = urls.iter().find(|url| is_tls(url) == is_tls(&connection.endpoint));
-            let url = url
-                .ok_or_else(|| anyhow!("none of its client URLs has the same scheme (http or https) as --endpoints"))?;
+            let url = url.ok_or_else(|| match urls.first() {
+                Some(first) => anyhow!(
+                    "none of its client URLs has the same scheme (http or https) as --endpoints, so it was not asked; \
+                     run the command again with {first} as --endpoints, and with the TLS flags for https"
+                ),
+                None => anyhow!(
+                    "none of its client URLs has the same scheme (http or https) as --endpoints, so it was not asked; \
+                     `etcdctl member list` shows its URLs"
+                ),
+            })?;
             list_at(&MemberConnection::to(members, url).await?).await
         };
         let response = tokio::time::timeout(OTHERS_TIMEOUT, call).await;

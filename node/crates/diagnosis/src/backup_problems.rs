@@ -177,7 +177,7 @@ impl MemberBackups<'_> {
             return Some(problem(Warning, ProblemCode::BackupUnverified, text, advice));
         }
 
-        let text = format!("could not verify the newest backups, which may well be intact: {cause}");
+        let text = format!("could not verify the newest backups, but they are not proven corrupt: {cause}");
         let advice = "backups go on, and the member tries again; `kuorum backup verify` checks them from any machine";
         Some(problem(Note, ProblemCode::BackupUnverified, text, advice))
     }

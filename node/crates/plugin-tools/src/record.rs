@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use futures::stream::{self, Stream, StreamExt as _};
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection, is_auth_error};
 use kuorum_client::output::{self, OutputFormat};
@@ -18,7 +18,7 @@ use kuorum_store::mvcc::key_range::prefix_end;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tonic::Streaming;
+use tonic::{Code, Status, Streaming};
 
 use super::arguments::RecordArgs;
 use super::recording::{RecordingSpace, RecordingWriter};
@@ -163,7 +163,7 @@ async fn copy_keys(
         loop {
             let range_end = prefix_end(prefix).into();
             let request = RangeRequest { key: key.into(), range_end, limit: PAGE_KEYS, revision, ..Default::default() };
-            let found = store.range(request).await.context("the keys of --kv-read can't be read")?.into_inner();
+            let found = store.range(request).await.map_err(|status| unread_keys_error(&status, record))?.into_inner();
             if revision == 0 {
                 revision = found.header.unwrap_or_default().revision;
             }
@@ -184,6 +184,18 @@ async fn copy_keys(
         }
     }
     Ok(RecordingSpace::Left)
+}
+
+/// Returns the error for a failed read of the keys of `--kv-read`. The file exists by then, and is never overwritten.
+fn unread_keys_error(status: &Status, record: &RecordArgs) -> anyhow::Error {
+    let step = if status.code() == Code::OutOfRange {
+        "the cluster compacted its history during the read, so run the command again with another --out, and with a \
+         narrower --kv-read if this recurs"
+    } else {
+        "give another --out when you run the command again"
+    };
+    let path = record.out.display();
+    anyhow!("the keys of --kv-read can't be read: {status}. No request was recorded in {path}; {step}")
 }
 
 fn report(output: OutputFormat, record: &RecordArgs, file: &RecordingWriter, space: RecordingSpace) {

@@ -169,9 +169,19 @@ fn missing_grants(
         ));
     }
     if !external.is_empty() && kinds.contains(&PolicyKind::BackupTarget) {
+        let mut grants = Vec::new();
+        for wanted in &external {
+            if manifest.server_names().any(|server| server == *wanted) {
+                grants.push(format!("http.{wanted} = \"URL\""));
+            } else {
+                grants.push(format!("files.{wanted} = \"NAME\" (a name from the members' --plugin-dirs)"));
+            }
+        }
         warnings.push(format!(
-            "{name} asks for servers or directories that are not granted (add http or files): {}",
-            external.join(" ")
+            "{name} asks for servers or directories that are not granted, so it can't reach them: {}. Add to its entry \
+             in the policy file: {}",
+            external.join(" "),
+            grants.join(", ")
         ));
     }
     warnings

@@ -25,7 +25,11 @@ use super::preflight::PreflightFlags;
 use super::{diff, loading};
 use crate::preview::Preview;
 
-const CHANGED_MEANWHILE: &str = "somebody changed the policies meanwhile; check them, and run the command again";
+const CHANGED_BEFORE_STEPS: &str = "somebody changed the policies meanwhile, so your change is incomplete: its new \
+    revisions may be loaded, but this command has not activated them; check the policies with `kuorum plugin list`, \
+    and run the command again";
+const CHANGED_AFTER_STEPS: &str = "somebody changed the policies meanwhile: your change was made, but the cluster no \
+    longer matches it; check the policies with `kuorum plugin list`, and run the command again";
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
@@ -186,7 +190,7 @@ impl Rollout<'_> {
         }
         let is_planned = |name: &str| plan.changed_names().any(|planned| planned == name);
         if rest.plugins.iter().any(|plugin| plugin.target.is_none()) || !rest.changed_names().all(is_planned) {
-            bail!(CHANGED_MEANWHILE);
+            bail!(CHANGED_BEFORE_STEPS);
         }
         let in_part = |error| anyhow!("{error:#}; the change may be incomplete: run the command again to complete it");
         for step in rest.steps() {
@@ -198,7 +202,7 @@ impl Rollout<'_> {
         // Changes of shadow revisions and of the quota do not move the epoch.
         let state = read_state(connection).await?;
         if !Plan::of(policies, &state, plan.unnamed).is_empty() {
-            bail!(CHANGED_MEANWHILE);
+            bail!(CHANGED_AFTER_STEPS);
         }
         await_limits(connection, self.flags.wait, |name| policies.get(name).is_some() && !preview.is_forced(name))
             .await?;

@@ -170,7 +170,10 @@ impl fmt::Display for RestoreError {
                 key[..KEY_BYTES_SHOWN].escape_ascii()
             ),
             Self::BumpTooLarge => {
-                write!(f, "--bump-revision is too large: too few revisions would be left for writes")
+                write!(
+                    f,
+                    "--bump-revision is too large: too few revisions would be left for writes. Give a smaller value"
+                )
             }
             Self::RevisionsExhausted { revision } => write!(
                 f,

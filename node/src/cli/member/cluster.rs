@@ -85,7 +85,7 @@ impl Cluster {
     /// Connects to the first of the endpoints that is a voter and has a quorum.
     pub(super) async fn open(members: ClusterEndpoints) -> Result<Self, CallError> {
         let members = ClusterEndpoints { timeout: CALL_TIMEOUT, ..members };
-        let voter = Voter::first(&members, &members.endpoints, |_| true).await?;
+        let voter = Voter::first(&members, &members.endpoints, None, |_| true).await?;
         Ok(Self { members, advertised: Vec::new(), silent: BTreeSet::new(), voter, has_failed: false })
     }
 
@@ -164,8 +164,7 @@ impl Cluster {
         let mut seen = BTreeSet::new();
         let urls = preferred.iter().chain(&self.members.endpoints).chain(&self.advertised);
         let urls: Vec<String> = urls.filter(|url| seen.insert(*url)).cloned().collect();
-        Voter::first(&self.members, &urls, |voter| voter.cluster_id == self.voter.cluster_id && is_wanted(voter.id))
-            .await
+        Voter::first(&self.members, &urls, Some(self.voter.cluster_id), |voter| is_wanted(voter.id)).await
     }
 
     fn client_urls(&self, member: &Member) -> Vec<String> {
@@ -187,10 +186,12 @@ impl Candidate for Voter {
 }
 
 impl Voter {
-    /// Connects to all `urls` in a race, and returns the first voter that `is_wanted` accepts.
+    /// Connects to all `urls` in a race, and returns the first voter that `is_wanted` accepts. With a `cluster_id`,
+    /// only voters of that cluster count.
     async fn first(
         members: &ClusterEndpoints,
         urls: &[String],
+        cluster_id: Option<u64>,
         is_wanted: impl Fn(&Self) -> bool,
     ) -> Result<Self, CallError> {
         let is_refused = Cell::new(false);
@@ -200,7 +201,14 @@ impl Voter {
                 is_refused.set(true);
             }
             let voter = opened?;
-            anyhow::ensure!(is_wanted(&voter), "{url} belongs to another member or cluster than expected");
+            let expected = cluster_id.unwrap_or(voter.cluster_id);
+            anyhow::ensure!(
+                voter.cluster_id == expected,
+                "{url} belongs to cluster {:x}, but this command began in cluster {expected:x}: before you go on, \
+                 check --endpoints with `kuorum status`",
+                voter.cluster_id
+            );
+            anyhow::ensure!(is_wanted(&voter), "{url} belongs to member {:x}, but this step needs another", voter.id);
             Ok(voter)
         };
         race(urls, attempt).await.first().map_err(|error| CallError { is_refused: is_refused.get(), ..error.into() })

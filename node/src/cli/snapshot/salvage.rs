@@ -68,6 +68,9 @@ pub(super) fn execute(SalvageArgs { file, data_dir, wal_dir, work_dir }: Salvage
         save::check_fits(&out, snapshot.file_bytes())?;
         let mut lines: Vec<String> = left_out.iter().map(left_out_text).collect();
         lines.extend([store_lines(findings), wal_lines(findings), settings_lines(findings)].concat());
+        if findings.has_unnamed_losses() {
+            lines.push("More may be lost than this report can name or count. Keep the data directory.".to_owned());
+        }
         let revision = snapshot.revision;
         let at_least = if findings.has_unnamed_losses() { "at least " } else { "" };
         let (mut out, hash) = snapshot.write(HashingWriter::new(BufWriter::new(out)))?.finish();
@@ -142,7 +145,12 @@ fn wal_lines(findings: &Findings) -> Vec<String> {
     }
     lines.push(format!("Replayed {entries} entries of the WAL. {uncommitted} of them were not marked as committed."));
     if findings.base == Base::Newest && findings.store.is_some() {
-        lines.push("The store's applied index is lost. Some writes may be missing, or were applied twice.".to_owned());
+        lines.push(
+            "The store's applied index is lost, so the start of the WAL's replay was estimated. Some writes may be \
+             missing, or were applied twice. Prefer a healthy member or a backup; otherwise check the recently written \
+             keys after you restore this snapshot."
+                .to_owned(),
+        );
     }
 
     for Gap { entries, after } in gaps {

@@ -232,7 +232,12 @@ struct MemberWaits {
 
 impl fmt::Display for MemberWaits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} waits, and serves no client yet", self.url)
+        write!(
+            f,
+            "{} waits, and serves no client yet: the member runs, but has not finished its start; its log says what it \
+             waits for",
+            self.url
+        )
     }
 }
 

@@ -104,7 +104,9 @@ impl Run<'_, '_> {
             if self.source.has_incomplete_folder(&id) {
                 self.report_fault(
                     &id,
-                    "is incomplete in the source, so it is not copied: one of its files is missing or truncated",
+                    "is incomplete in the source, so it is not copied: one of its files is missing or truncated. That \
+                     does not stop the copy of other backups. Check the source's storage; `kuorum backup list` shows \
+                     which points in time can still be restored",
                 );
             }
         }
@@ -210,7 +212,10 @@ impl Run<'_, '_> {
         match error {
             TransferError::Stopped => return Err(Ended),
             _ if was_deleted => {}
-            TransferError::Corrupt(reason) => self.report_fault(id, &format!("is corrupt in the source: {reason}")),
+            TransferError::Corrupt(reason) => {
+                let step = "Check the source's storage; `kuorum backup verify` shows which backups are intact";
+                self.report_fault(id, &format!("is corrupt in the source: {reason}. {step}"));
+            }
             TransferError::Unreadable(error) | TransferError::Refused(error) => {
                 self.report.failures.push(format!("{id} can't be read from the source: {error}"));
                 self.findings.unreadable_originals.insert(id.clone());

@@ -105,7 +105,8 @@ pub fn check_before_serving(node: &Arc<LocalNode>, credentials: TlsCredentials) 
     if differing.contains(&node.id()) {
         node.handles.dir.mark_corrupt(&finding);
         fatal!(
-            "the data differs from a quorum's; the member exits, and must be rebuilt from the others",
+            "the data differs from a quorum's; the member exits, and must be rebuilt from the others: run \
+             `kuorum member rebuild` with its usual flags, unless it has --auto-join or --rebuild-if-damaged",
             error = finding
         );
     }

@@ -58,7 +58,11 @@ pub(super) fn exit_for_rebuild(node: &Arc<LocalNode>, finding: &str) {
     match disk_space.and_then(|()| ask_to_leave(node, Purpose::Rebuild)) {
         Ok(()) => {
             node.handles.dir.mark_corrupt(finding);
-            fatal!("the data is corrupt; the member exits, and must be rebuilt from the others", error = finding);
+            fatal!(
+                "the data is corrupt; the member exits, and must be rebuilt from the others: check its disk, and run \
+                 `kuorum member rebuild` with its usual flags, unless it has --auto-join or --rebuild-if-damaged",
+                error = finding
+            );
         }
         Err(stay_reason) => {
             let reason = stay_reason.to_string();

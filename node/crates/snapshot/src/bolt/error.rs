@@ -56,7 +56,11 @@ impl fmt::Display for BoltWriteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(source) => write!(f, "writing a snapshot: {source}"),
-            Self::Content(reason) => write!(f, "writing a snapshot: {reason}"),
+            Self::Content(reason) => write!(
+                f,
+                "writing a snapshot: {reason}. The snapshot was not completed, because of damaged data or a bug in \
+                 Kuorum: keep the data directory, use another member or a backup, and report this error"
+            ),
         }
     }
 }

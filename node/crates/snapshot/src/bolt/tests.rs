@@ -217,7 +217,10 @@ fn content_that_differs_from_the_plan_is_refused() {
         plan.bucket("b");
         BoltWriter::new(plan, Vec::new()).unwrap()
     };
-    let refusal = |done: Result<(), BoltWriteError>| done.unwrap_err().to_string();
+    let advice = ". The snapshot was not completed, because of damaged data or a bug in Kuorum: keep the data \
+                  directory, use another member or a backup, and report this error";
+    let refusal =
+        |done: Result<(), BoltWriteError>| done.unwrap_err().to_string().strip_suffix(advice).unwrap().to_owned();
     let size = RecordSize { key: 1, value: 1 };
 
     let mut writer = planned();

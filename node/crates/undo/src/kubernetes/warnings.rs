@@ -49,7 +49,9 @@ impl Findings<'_> {
         }
         if self.kind == ScopeKind::Definition && !counts.is_empty() {
             lines.push(
-                "Objects of other kinds that these objects owned do not return. --namespace restores them.".to_owned(),
+                "Objects of other kinds that these objects owned do not return. A second restore with --namespace in \
+                 place of --crd restores them."
+                    .to_owned(),
             );
         }
         if let Some(names) = labels_if_any(self.claims(VolumeFate::Retained)) {
@@ -80,7 +82,9 @@ impl Findings<'_> {
                 format!("left out, because they were being deleted then: {names}. For them, try --revision {before}")
             }
             Omission::NamespaceGone => format!(
-                "left out, because their namespace is gone or is being deleted: {names}. --namespace restores them"
+                "left out, because their namespace is gone or is being deleted: {names}. After this restore, and once \
+                 the namespace is fully deleted, run a second one with --namespace in place of --crd: it restores the \
+                 whole namespace, with these objects"
             ),
             Omission::Undecodable => format!("left out, because they can't be decoded: {names}. {UNCHECKED_RESTORE}"),
             Omission::LeftToController => {

@@ -62,7 +62,7 @@ pub(crate) struct SpoolEnd {
     /// The last entry that changed anything, or may have.
     pub(crate) changed: Index,
     /// The checksum of that entry, if the spool had it. Requests have random ids, so it distinguishes branches.
-    pub(crate) tail: Option<u32>,
+    pub(crate) last_checksum: Option<u32>,
     /// The last entry that changed anything other than a plugin's state, or may have.
     pub(crate) written: Index,
 }
@@ -184,7 +184,7 @@ impl Spool {
             end
         } else {
             // The entries in the gap are unknown, so the last of them counts as a change.
-            SpoolEnd { through: after, changed: after, written: after, tail: None, ..end }
+            SpoolEnd { through: after, changed: after, written: after, last_checksum: None, ..end }
         };
         SpoolSegment { path, start, end: start, bytes: 0, is_synced: false }
     }
@@ -452,10 +452,10 @@ impl ChecksumAt {
     pub(crate) fn read(self) -> Option<u32> {
         let Self { segment, index } = self;
         if segment.end.changed <= index {
-            return segment.end.tail;
+            return segment.end.last_checksum;
         }
 
-        let mut last_checksum = segment.start.tail;
+        let mut last_checksum = segment.start.last_checksum;
         let scanned = visit_file(&segment.path, segment.bytes, &mut |_, block| {
             if let Some(entry) = block.entries.iter().rfind(|(entry_index, _)| *entry_index <= index) {
                 last_checksum = Some(checksum(entry));
@@ -477,7 +477,7 @@ impl SpoolEnd {
 
         if let Some(entry @ (index, _)) = block.entries.last() {
             end.changed = *index;
-            end.tail = Some(checksum(entry));
+            end.last_checksum = Some(checksum(entry));
         }
         if let Some((index, _)) = block.entries.iter().rfind(|(_, data)| !is_plugin_state(data)) {
             end.written = *index;

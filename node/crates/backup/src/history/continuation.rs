@@ -165,7 +165,7 @@ impl Evidence<'_> {
     /// entry, the member's own records decide.
     fn relation(&self, backup: &ExistingBackup, barrier: Barrier) -> Relation {
         let origin = self.origin_of(&backup.id);
-        let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.tail) };
+        let end = LogPoint { index: backup.index, checksum: origin.as_ref().and_then(|origin| origin.last_checksum) };
         let is_last_taken = self.state.last_taken.is_some_and(|(id, _)| id == backup.id);
 
         // A copy of this member may have chosen the same id, so the log counts for more than the id.

@@ -35,8 +35,8 @@ const INCREMENT_MEMBERS_MAX: usize = 4;
 pub(crate) struct BackupOrigin {
     /// The branch's id: a random number that all members of the cluster converge on.
     pub(crate) branch: u64,
-    /// The checksum of the last change in the backup, see [`crate::spool::SpoolEnd::tail`].
-    pub(crate) tail: Option<u32>,
+    /// The checksum of the last change in the backup, see [`crate::spool::SpoolEnd::last_checksum`].
+    pub(crate) last_checksum: Option<u32>,
     /// The lower 32 bits of the random ids of the members' data directories.
     pub(crate) members: Vec<u32>,
     pub(crate) bootstrap: Option<Bootstrap>,
@@ -95,7 +95,7 @@ impl BackupOrigin {
         let format = &meta.format;
         Some(Self {
             branch: first_number(format, 'h')?,
-            tail: hex_numbers(format, 't').next(),
+            last_checksum: hex_numbers(format, 't').next(),
             members: hex_numbers(format, 'm').collect(),
             bootstrap: Bootstrap::in_format(format),
             parent: values(format, 'p').next().and_then(Parent::parse),
@@ -112,7 +112,7 @@ impl BackupOrigin {
         };
 
         let count = self.members.len();
-        let first = if count > members_max { self.tail.unwrap_or(0) as usize % count } else { 0 };
+        let first = if count > members_max { self.last_checksum.unwrap_or(0) as usize % count } else { 0 };
         self.members.iter().cycle().skip(first).take(count.min(members_max))
     }
 }
@@ -132,8 +132,8 @@ impl fmt::Display for BackupOrigin {
     /// Writes the origin as the parts of a format.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "+h{:x}", self.branch)?;
-        if let Some(tail) = self.tail {
-            write!(f, "+t{tail:x}")?;
+        if let Some(last_checksum) = self.last_checksum {
+            write!(f, "+t{last_checksum:x}")?;
         }
         for member in self.named_members() {
             write!(f, "+m{member:x}")?;
@@ -251,8 +251,13 @@ mod tests {
     #[test]
     fn an_origin_round_trips_through_a_format() {
         let bootstrap = Some(Bootstrap { initial_member: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
-        let origin =
-            BackupOrigin { branch: u64::MAX, tail: Some(0xa), members: vec![1, 0xfe], bootstrap, parent: None };
+        let origin = BackupOrigin {
+            branch: u64::MAX,
+            last_checksum: Some(0xa),
+            members: vec![1, 0xfe],
+            bootstrap,
+            parent: None,
+        };
         let of = |format: String| BackupOrigin::of(&ObjectMeta { format, ..object("a", None).meta });
         assert_eq!(of(format!("etcd-snapshot{origin}")), Some(origin.clone()));
         assert_eq!(of(format!("etcd-snapshot{origin}.age")), Some(origin));
@@ -263,9 +268,9 @@ mod tests {
     fn a_backup_of_nine_members_fits_into_a_file_name() {
         let (revision, members) = (999_999_999_999, Vec::from_iter(u32::MAX - 8..=u32::MAX));
         let (full, increment) = (name(1, revision, BackupKind::Full), name(2, revision, BackupKind::Increment));
-        let origin = |tail, bootstrap| BackupOrigin {
+        let origin = |last_checksum, bootstrap| BackupOrigin {
             branch: u64::MAX,
-            tail: Some(tail),
+            last_checksum: Some(last_checksum),
             members: members.clone(),
             bootstrap,
             parent: None,
@@ -286,7 +291,7 @@ mod tests {
             );
             assert!(file.len() <= 255, "{file}");
         }
-        let named = |tail| Vec::from_iter(origin(tail, None).named_members().copied());
+        let named = |last_checksum| Vec::from_iter(origin(last_checksum, None).named_members().copied());
         assert_eq!([named(0), named(4)], [&members[..4], &members[4..8]]);
     }
 

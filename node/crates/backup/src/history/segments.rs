@@ -94,7 +94,7 @@ impl fmt::Display for SegmentId {
 impl LogPoint {
     /// Returns the point at which a listed backup or tail segment ends.
     pub(crate) fn at_end_of(object: &ListedObject) -> Self {
-        let checksum = BackupOrigin::of(&object.meta).and_then(|origin| origin.tail);
+        let checksum = BackupOrigin::of(&object.meta).and_then(|origin| origin.last_checksum);
         Self { index: object.meta.raft_index, checksum }
     }
 
@@ -134,7 +134,8 @@ impl Segment {
 
     /// Returns the `meta.format` of a tail segment that lies between these points.
     pub(crate) fn format(branch: u64, after: LogPoint, end: LogPoint) -> String {
-        let origin = BackupOrigin { branch, tail: end.checksum, members: Vec::new(), bootstrap: None, parent: None };
+        let origin =
+            BackupOrigin { branch, last_checksum: end.checksum, members: Vec::new(), bootstrap: None, parent: None };
         let previous = match after.checksum {
             Some(checksum) => format!("+p{checksum:x}"),
             None => String::new(),

@@ -128,9 +128,9 @@ impl BackupRunner {
 }
 
 impl Context {
-    /// Returns the origin for a backup that this member takes. `tail` is the checksum of the backup's last change.
-    pub(super) fn origin(&self, branch: u64, tail: Option<u32>) -> BackupOrigin {
-        BackupOrigin { branch, tail, members: self.members(), bootstrap: None, parent: None }
+    /// Returns the origin for a backup that this member takes.
+    pub(super) fn origin(&self, branch: u64, last_checksum: Option<u32>) -> BackupOrigin {
+        BackupOrigin { branch, last_checksum, members: self.members(), bootstrap: None, parent: None }
     }
 
     /// Works out whether a backup that ends at `end` comes from this member's Raft log.

@@ -50,7 +50,7 @@ impl BackupRunner {
         self.deps.handle.tail.set_schedule(self.schedule.follows_flags().then_some(limit_ms));
         let Some(mut chosen) = choice.ready() else { return Ok(()) };
 
-        self.leave_former_target(chosen.settings);
+        self.withdraw_tail_from_former_target(chosen.settings);
         self.list_if_due(&mut chosen)?;
 
         // Delete first, since the new backup may need the space. A failed deletion does not prevent the backup.

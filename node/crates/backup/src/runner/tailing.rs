@@ -177,7 +177,7 @@ impl BackupRunner {
     }
 
     /// Stops counting writes as backed up if the configured target has changed, until the new target is listed.
-    pub(super) fn leave_former_target(&self, settings: u64) {
+    pub(super) fn withdraw_tail_from_former_target(&self, settings: u64) {
         if self.listing.listed_ms.is_some() && settings != self.tailing.settings {
             self.deps.handle.tail.set_anchor(None);
             self.deps.handle.set_listed_tail(None, ListedReach::Unknown);

@@ -329,7 +329,7 @@ impl BackupRunner {
         member_hash: Option<MemberHash>,
     ) -> Result<UploadReceipt, BackupError> {
         let header = IncrementHeader { cluster: self.deps.settings.cluster_id.0, member_hash };
-        let origin = self.deps.origin(self.listing.branch, run.end.tail);
+        let origin = self.deps.origin(self.listing.branch, run.end.last_checksum);
         self.upload(target, &backup.id, |writer| writer.increment((base, backup), (header, &origin), run))
     }
 

@@ -56,7 +56,7 @@ pub fn run_if_requested(parts: &StartParts<'_>) -> Result<Option<Opened>> {
             let refusal = refusal_for_operator(&error);
             warn!(
                 "the forced start that `kuorum member force-new-cluster` requested failed; the member starts as usual",
-                error = refusal.clone()
+                error = refusal
             );
             request.save(&dir, Progress::Refused(refusal))?;
             Ok(None)

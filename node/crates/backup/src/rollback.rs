@@ -69,7 +69,7 @@ fn count_intact_segments(ends: &[SpoolEnd], wal: &WalAtStart<'_>) -> usize {
 
     for (offset, end) in compared.iter().enumerate() {
         if let Some(in_wal) = located.checksum_at(end.changed)
-            && let Some(in_spool) = end.tail
+            && let Some(in_spool) = end.last_checksum
             && in_spool != in_wal
         {
             return first_compared + offset;

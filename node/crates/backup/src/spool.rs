@@ -272,7 +272,7 @@ impl Spool {
         if self.ends_in_gap() { self.skipped } else { self.end().written }
     }
 
-    /// Locates the checksum of the last change up to this index, see [`SpoolEnd::tail`]. Returns `None` if the index is
+    /// Locates the checksum of the last change up to this index, see [`SpoolEnd::last_checksum`]. Returns `None` if the index is
     /// in a gap or outside the spool.
     pub(crate) fn checksum_at(&self, index: Index) -> Option<ChecksumAt> {
         let segment = self.segments_from(index).next()?;
@@ -653,17 +653,17 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_tail_depends_on_the_entries_and_not_on_the_blocks() {
-        let tails = |blocks: &[Block]| {
+    fn the_last_checksum_depends_on_the_entries_and_not_on_the_blocks() {
+        let checksums = |blocks: &[Block]| {
             let dir = tempfile::tempdir().unwrap();
             let mut spool = opened(dir.path());
             blocks.iter().for_each(|block| spool.add(block.clone()).unwrap());
             [3, 4, 5, 6, 7].map(|index| spool.checksum_at(Index::new(index))?.read())
         };
-        let one = tails(&[block(3, 6, "a")]);
-        assert_eq!(one.map(|tail| tail.is_some()), [false, true, true, true, false]);
-        assert_eq!(tails(&[block(3, 4, "a"), block(4, 6, "a")]), one);
-        let forked = tails(&[block(3, 5, "a"), block(5, 6, "b")]);
+        let one = checksums(&[block(3, 6, "a")]);
+        assert_eq!(one.map(|checksum| checksum.is_some()), [false, true, true, true, false]);
+        assert_eq!(checksums(&[block(3, 4, "a"), block(4, 6, "a")]), one);
+        let forked = checksums(&[block(3, 5, "a"), block(5, 6, "b")]);
         assert!(forked[2] == one[2] && forked[3] != one[3]);
     }
 }

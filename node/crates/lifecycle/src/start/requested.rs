@@ -85,13 +85,12 @@ fn begin_if_due(dir: &MemberDir, request: &ForceRequest) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the text that says to the operator why the requested forced start has failed. A refusal's opening and its
-/// usual remedy are left out, since they speak of a flag that this operator has not used.
+/// Returns the text that says to the operator why the requested forced start has failed. The usual remedy of a refusal
+/// is left out, since it speaks of a flag that this operator has not used.
 fn refusal_for_operator(error: &anyhow::Error) -> String {
     match error.downcast_ref::<ForceRefused>() {
         Some(ForceRefused(wait_report)) => {
             let reason = &wait_report.reason;
-            let reason = reason.strip_prefix("--force-new-cluster is refused: ").unwrap_or(reason);
             format!(
                 "{reason}; see `kuorum status`, and run `kuorum member force-new-cluster` again only if the other \
                  members are stopped or lost"

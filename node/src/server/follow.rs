@@ -242,7 +242,8 @@ impl EtcdMirror<'_> {
         staged_dir.make()?;
         if !DirMove::new(&self.staged, self.config).is_possible() {
             bail!(
-                "{}: etcd's files could not be put aside: run Kuorum as etcd's user",
+                "{}: a takeover would not be able to move etcd's files, so following does not start, and they are \
+                 unchanged: run Kuorum as etcd's user",
                 self.member_dir.path().display()
             );
         }

@@ -143,7 +143,10 @@ impl PendingPolicies {
         };
         let runtime = new_runtime()?;
         if !bootstrap::try_raise_level(node, &runtime) {
-            return Ok(Err(anyhow::anyhow!("the feature level could not be raised")));
+            return Ok(Err(anyhow::anyhow!(
+                "the cluster's feature level, which the policies need, could not be raised: check that all members of \
+                 --initial-cluster run the same version of Kuorum, and reach each other"
+            )));
         }
         let before_step = |step: &str| {
             if !matches!(progress(node), Progress::Due) {

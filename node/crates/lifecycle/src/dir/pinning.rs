@@ -47,7 +47,8 @@ impl MemberDir {
         pinned::displaced(&[&config.member.data_dir, &config.member.wal_dir()])
     }
 
-    /// Starts the thread that calls [`Self::exit_if_displaced`] at intervals, until the process ends.
+    /// Starts the thread that ends the process if the data or WAL directory is moved, unmounted or replaced. It calls
+    /// [`Self::exit_if_displaced`] at intervals.
     pub fn watch_names(config: &Config, store: CurrentStore) -> io::Result<()> {
         let config = config.clone();
         std::thread::Builder::new().name("dir-watch".into()).spawn(move || {

@@ -77,7 +77,10 @@ impl MemberDir {
         let has_run = log.hard_state != HardState::default();
         if wal_has_new_id && has_run {
             // Finishing again would make another empty WAL, which would forget the votes of the new id.
-            warn!("ignored the record of a rebuild that is finished", path = self.marker_path(Marker::Rebuilding));
+            warn!(
+                "ignored the record of a rebuild that is finished; the record is removed, and no action is needed",
+                path = self.marker_path(Marker::Rebuilding)
+            );
             self.remove(Marker::Rebuilding)?;
             return Ok(None);
         }

@@ -103,7 +103,7 @@ struct LogReader<'a> {
 }
 
 impl LogReader<'_> {
-    /// Returns the rows of the keys below a prefix, the newest first.
+    /// Returns the rows of `keys log` for a prefix, the newest first. A row is a burst: a group of related writes.
     fn bursts(&self, prefix: &Bytes) -> Result<Vec<LogEntry>> {
         let newest = self.start.current_revision;
         let total = (newest - self.after.max(self.start.compact_revision)).unsigned_abs();

@@ -181,7 +181,7 @@ impl Reading<'_> {
         nearest.unwrap_or_default()
     }
 
-    /// Names the unreadable or lost object between `before`, the nearest earlier restore point, and the wanted point.
+    /// Names the first unreadable or lost object after `before`, the nearest restore point before the wanted one.
     /// Returns `None` if no such object is known.
     fn why_out_of_reach(&self, axis: Axis, wanted: i64, before: Option<&ExistingBackup>) -> Option<String> {
         let later =

@@ -272,8 +272,8 @@ impl Spool {
         if self.ends_in_gap() { self.skipped } else { self.end().written }
     }
 
-    /// Locates the checksum of the last change up to this index, see [`SpoolEnd::last_checksum`]. Returns `None` if the index is
-    /// in a gap or outside the spool.
+    /// Locates the checksum of the last change up to this index, see [`SpoolEnd::last_checksum`]. Returns `None` if
+    /// the index is in a gap or outside the spool.
     pub(crate) fn checksum_at(&self, index: Index) -> Option<ChecksumAt> {
         let segment = self.segments_from(index).next()?;
         Some(ChecksumAt { segment: segment.clone(), index })

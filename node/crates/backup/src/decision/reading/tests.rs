@@ -142,7 +142,8 @@ fn segments_continue_the_newest_backup_and_a_lost_one_is_named() {
     let points = [RestorePoint::Newest, revision(10), revision(12), revision(18), minute(12), minute(13)];
     assert_eq!(points.map(|point| chain_shape(&inventory(&whole), point).unwrap().1), [4, 2, 3, 4, 2, 3]);
     let refused = chain_shape(&inventory(&whole), revision(19)).unwrap_err();
-    assert!(refused.ends_with("is revision 18 at 1970-01-01T00:18:00Z"), "{refused}");
+    let nearest = "is revision 18 at 1970-01-01T00:18:00Z; to accept that, give --revision 18 instead";
+    assert!(refused.ends_with(nearest), "{refused}");
     let mut corrupt = whole[..4].to_vec();
     corrupt[3].is_complete = false;
     assert_eq!(chain_shape(&Inventory::new(&corrupt, None, &|_| false), RestorePoint::Newest), Ok((10, 2)));

@@ -101,6 +101,9 @@ async fn recover_with_later_backups(site: &mut Site) {
     site.status_with("mount or repair it first, and ask again").await;
     fs::remove_dir_all(&backups).and_then(|()| fs::rename(&away, &backups)).unwrap();
     let status = site.status_with("restore the backups, which loses least").await;
+    let verify = spans(&status).find(|span| span.starts_with("kuorum backup verify")).unwrap();
+    assert!(verify.contains(" --restore-cluster="), "the check would fail if a rehearsal shares the target: {verify}");
+    assert!(status.contains("Only if no revision above"), "{status}");
     site.take_steps(&status).await;
     site.check_is_whole("later").await;
 }

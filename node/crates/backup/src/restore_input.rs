@@ -112,7 +112,7 @@ pub fn open_snapshot<'a>(
 ) -> Result<RestoreInput<'a>> {
     let name = from.file.display().to_string();
     if is_plugin(&from.file) {
-        let verify = Command::BackupVerify { source: &name };
+        let verify = Command::BackupVerify { source: &name, cluster: None };
         bail!("{name} is a plugin for a backup target, not a snapshot file: to check its backups, run `{verify}`");
     }
     takeover_layout::check_source(&from.file)?;

@@ -64,6 +64,7 @@ pub enum Command<'a> {
     Backup(BackupAction),
     BackupVerify {
         source: &'a str,
+        cluster: Option<u64>,
     },
     Salvage {
         file: &'a str,
@@ -214,7 +215,10 @@ impl Command<'_> {
                 Line::of("kuorum plugin export").word(plugin).optional("config-out", config_out)
             }
             Self::Backup(action) => action.line(),
-            Self::BackupVerify { source } => Line::of("kuorum backup verify").path(source),
+            Self::BackupVerify { source, cluster } => {
+                let cluster = cluster.map(|id| format!("{id:x}"));
+                Line::of("kuorum backup verify").path(source).optional("restore-cluster", cluster)
+            }
             Self::Salvage { file, data_dir, wal_dir } => {
                 Line::of("kuorum snapshot salvage").path(file).flag("data-dir", data_dir).optional("wal-dir", wal_dir)
             }

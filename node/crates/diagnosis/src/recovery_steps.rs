@@ -148,21 +148,29 @@ impl Recovery<'_> {
 
     /// Words the step that verifies the backups before the survivor's data is moved aside.
     fn verify_text(&self, backups: &BackupEnd) -> String {
+        // Without the cluster, the check fails if another one shares the target.
+        let cluster = backups.history;
         let verify = match &backups.source {
-            BackupSource::Directory(source) => format!("run `{}`", Command::BackupVerify { source }),
-            BackupSource::Plugin(plugin) => {
-                format!("run `kuorum backup verify` with the component and the settings of {plugin}")
+            BackupSource::Directory(source) => {
+                format!("run `{}`", Command::BackupVerify { source, cluster: Some(cluster) })
             }
-            BackupSource::Hidden => {
-                format!("run `kuorum backup verify` with {HIDDEN_TARGET}, and for encrypted backups with --identity")
-            }
+            BackupSource::Plugin(plugin) => format!(
+                "run `kuorum backup verify` with --restore-cluster={cluster:x}, and with the component and the \
+                 settings of {plugin}"
+            ),
+            BackupSource::Hidden => format!(
+                "run `kuorum backup verify` with --restore-cluster={cluster:x}, with {HIDDEN_TARGET}, and for \
+                 encrypted backups with --identity"
+            ),
         };
         let key = if backups.is_encrypted { ", with the file of the secret age key in --identity" } else { "" };
 
-        let name = &self.survivor.name;
+        let Survivor { name, revision, .. } = self.survivor;
         format!(
-            "check the backups; on the machine of {name}, {verify}{key}; if the newest backup can't be restored, force \
-             {name} instead, as \"Recover from quorum loss\" in the manual says"
+            "check the backups; on the machine of {name}, {verify}{key}. If the newest backup can't be restored, but \
+             the command offers a --restore-revision above {revision}, add that flag to the start below. Only if no \
+             revision above {revision} can be restored, force {name} instead, as \"Recover from quorum loss\" in the \
+             manual says"
         )
     }
 

@@ -71,7 +71,7 @@ fn successor<'a>(
             BackupAction::AcceptLoss => Command::Backup(BackupAction::AcceptRetention),
             BackupAction::AcceptRetention => Command::Backup(BackupAction::AcceptHistory),
             BackupAction::AcceptHistory => Command::Backup(BackupAction::List),
-            BackupAction::List => Command::BackupVerify { source: PATH },
+            BackupAction::List => Command::BackupVerify { source: PATH, cluster: Some(0xab) },
         },
         Command::BackupVerify { .. } => Command::Salvage { file: "a b.db", data_dir: PATH, wal_dir: Some(PATH) },
         Command::Salvage { .. } => Command::KeysDiff { from: PATH },

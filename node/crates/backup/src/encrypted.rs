@@ -75,6 +75,8 @@ mod tests {
     use kuorum_snapshot::encryption::DecryptionKeys;
     use kuorum_snapshot::fault::FaultKind;
 
+    use crate::{BackupPlace, BackupReader, FlagStyle, RestorePoint, RestoreRequest};
+
     /// A throw-away key pair from age-keygen.
     const PUBLIC_KEY: &str = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5";
     const SECRET_KEY: &str = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW";
@@ -94,5 +96,32 @@ mod tests {
         let (_, faults) = crate::check(&backups, DecryptionKeys::default()).unwrap();
         assert!(faults.len() == 2 && faults.iter().all(|fault| fault.text.contains("with --identity")), "{faults:?}");
         assert!(faults.iter().all(|fault| fault.kind == FaultKind::KeyMissing), "{faults:?}");
+    }
+
+    #[test]
+    fn a_restore_does_not_blame_the_key_for_a_corrupt_header() {
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/encrypted-backups");
+        let backups = tempfile::tempdir().unwrap();
+        let increment = "20261226T010418482Z-r3-increment";
+        for id in ["20261226T010416171Z-r2-full", increment] {
+            std::fs::create_dir(backups.path().join(id)).unwrap();
+            for file in ["backup", "meta.json"] {
+                std::fs::copy(released.join(id).join(file), backups.path().join(id).join(file)).unwrap();
+            }
+        }
+
+        // These bytes are a part of the wrapped file key.
+        let file = backups.path().join(increment).join("backup");
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes[100..104].copy_from_slice(b"XXXX");
+        std::fs::write(&file, bytes).unwrap();
+
+        let mut reader =
+            BackupReader::new(BackupPlace::Directory(backups.path()), DecryptionKeys::of_files(SECRET_KEY));
+        let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, flag_style: FlagStyle::Restore };
+        let refusal = reader.find(request).unwrap_err();
+        assert_eq!(refusal.kind, FaultKind::Corrupt, "{}", refusal.text);
+        assert!(refusal.text.contains("checksum mismatch"), "{}", refusal.text);
+        assert!(refusal.text.ends_with("add --restore-revision 2"), "{}", refusal.text);
     }
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_snapshot::encryption::{self, DecryptionKeys};
-use kuorum_snapshot::fault::Fault;
+use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_snapshot::{RestoreError, RestoreSource};
 use kuorum_state::policy::backup::ExistingBackup;
 
@@ -22,6 +22,7 @@ use crate::inventory::Inventory;
 use crate::replay::{BackupFiles, HashTiming};
 use crate::restore::{self, warn_of_others};
 use crate::restore_point::RestorePoint;
+use crate::scrub::Hashes;
 use crate::survey::InitialMembers;
 use crate::target::{ListedObject, Target, TargetError};
 
@@ -36,6 +37,9 @@ pub trait RouteSource {
     /// Reads the objects of a route, and returns those that are unreadable. An error is a failure that says nothing
     /// about an object, so that a later attempt may succeed.
     fn check(&mut self, route: &[ExistingBackup]) -> Result<Vec<Unreadable>, Fault>;
+
+    /// Checks an object against its recorded SHA-256, which needs no key. Returns its fault if it is proven corrupt.
+    fn check_hash(&mut self, id: &str) -> Option<Fault>;
 }
 
 /// The location from which a restore reads backups.
@@ -89,7 +93,11 @@ pub fn find_route(
         };
 
         match source.check(to_check) {
-            Ok(found) if found.is_empty() => return outcome.map(|route| (route, inventory)),
+            Ok(found) if found.is_empty() => {
+                if !find_corrupt_header(source, &mut unreadable) {
+                    return outcome.map(|route| (route, inventory));
+                }
+            }
             Ok(found) => {
                 unreadable.extend(found);
                 inventory = source.inventory(request.cluster).map_err(Fault::could_not_check)?;
@@ -106,6 +114,20 @@ pub fn find_route(
         }
     }
     Err(too_many_unreadable(&unreadable).into())
+}
+
+/// Checks whether the oldest object that no key opens is corrupt, since a damaged age header looks like another key's.
+/// If so, corrects its reason and returns true. Only one object is read, so that a missing key does not cost a download
+/// of all backups.
+fn find_corrupt_header(source: &mut dyn RouteSource, unreadable: &mut [Unreadable]) -> bool {
+    let without_key = unreadable.iter_mut().filter(|failed| failed.reason.kind == FaultKind::KeyMissing);
+    let Some(oldest) = without_key.min_by(|one, other| one.backup.order().cmp(&other.backup.order())) else {
+        return false;
+    };
+    let Some(corruption) = source.check_hash(&oldest.backup.id) else { return false };
+
+    oldest.reason = corruption;
+    true
 }
 
 /// Returns the error of a restore that has tried [`ROUTES_MAX`] routes. It names the first unreadable object.
@@ -292,5 +314,17 @@ impl RouteSource for BackupReader<'_> {
             }
         }
         Ok(unreadable)
+    }
+
+    fn check_hash(&mut self, id: &str) -> Option<Fault> {
+        let corruption = match &mut self.place {
+            BackupPlace::Directory(dir) => {
+                let mut directory = DirectoryTarget::for_reading(dir).ok()?;
+                let objects = directory.list().ok()?;
+                Hashes::of(&objects).corruption(&mut directory, id)
+            }
+            BackupPlace::Plugin { target, .. } => Hashes::of(&self.objects).corruption(&mut **target, id),
+        };
+        corruption.map(Fault::corrupt)
     }
 }

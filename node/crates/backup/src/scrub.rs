@@ -8,7 +8,7 @@ use kuorum_snapshot::encryption::DecryptionKeys;
 use kuorum_snapshot::fault::{Fault, FaultKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
-use crate::content_check::find_corruption;
+use crate::content_check::{Corruption, find_corruption};
 use crate::decision::reading::Unreadable;
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
@@ -123,26 +123,28 @@ fn sorted_listing(target: &mut dyn Target) -> Result<Vec<ListedObject>, Fault> {
 }
 
 /// The recorded hashes of a listing. They show whether an age header is corrupt, or is only meant for another key.
-struct Hashes<'a> {
+pub(crate) struct Hashes<'a> {
     objects: &'a [ListedObject],
     markers: Markers,
 }
 
 impl<'a> Hashes<'a> {
-    fn of(objects: &'a [ListedObject]) -> Self {
+    pub(crate) fn of(objects: &'a [ListedObject]) -> Self {
         Self { objects, markers: Markers::of(objects) }
     }
 
     /// Reads an object, and returns a fault if it is proven corrupt. `None` if it is intact, or can't be checked.
     fn check(&self, target: &mut dyn Target, id: &str) -> Option<Fault> {
+        let corruption = self.corruption(target, id)?;
+        Some(Fault::corrupt(corruption).in_backup(id))
+    }
+
+    /// Reads an object, and returns how it is corrupt. `None` if it is intact, or can't be checked.
+    pub(crate) fn corruption(&self, target: &mut dyn Target, id: &str) -> Option<Corruption> {
         let recorded = target.recorded_hash(id);
         let sha256 = recorded.as_deref().or(self.markers.sha256(id));
         let object = find(self.objects, id)?;
-
-        match find_corruption(target, object, sha256) {
-            Ok(Some(reason)) => Some(Fault::corrupt(reason).in_backup(id)),
-            Ok(None) | Err(_) => None,
-        }
+        find_corruption(target, object, sha256).ok().flatten()
     }
 }
 

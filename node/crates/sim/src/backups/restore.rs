@@ -100,6 +100,11 @@ impl RouteSource for Source<'_> {
             |backup: &ExistingBackup| Some(Unreadable { reason: self.read(backup).err()?, backup: backup.clone() });
         Ok(route.iter().filter_map(fault).collect())
     }
+
+    /// The simulation does not compare recorded hashes. They only correct the reason of a refusal.
+    fn check_hash(&mut self, _id: &str) -> Option<Fault> {
+        None
+    }
 }
 
 impl State {

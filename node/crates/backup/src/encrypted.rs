@@ -116,8 +116,10 @@ mod tests {
         bytes[100..104].copy_from_slice(b"XXXX");
         std::fs::write(&file, bytes).unwrap();
 
-        let mut reader =
-            BackupReader::new(BackupPlace::Directory(backups.path()), DecryptionKeys::of_files(SECRET_KEY));
+        let key_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&key_file, SECRET_KEY).unwrap();
+        let keys = DecryptionKeys::read(Some(key_file.path())).unwrap();
+        let mut reader = BackupReader::new(BackupPlace::Directory(backups.path()), keys);
         let request = RestoreRequest { point: RestorePoint::Newest, cluster: None, flag_style: FlagStyle::Restore };
         let refusal = reader.find(request).unwrap_err();
         assert_eq!(refusal.kind, FaultKind::Corrupt, "{}", refusal.text);

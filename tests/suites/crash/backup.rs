@@ -229,7 +229,7 @@ async fn no_moment_is_lost_with_the_member_that_took_the_backups() {
     cluster.members[0].kill();
     cluster.leader().await;
     let taken = now(&cluster.members[1], &[]);
-    assert!(taken.contains("(incremental, "), "{taken}");
+    assert!(taken.contains("-increment"), "{taken}");
     for _ in 0..3 {
         let seen = random.pick(&seen);
         check(home.path(), seen, &["--revision", &seen.hash.hash_revision.to_string()]).await;

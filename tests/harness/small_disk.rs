@@ -1,6 +1,6 @@
 //! A small file system, so that a test can fill a disk.
 
-use std::io::Write as _;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,14 +24,24 @@ impl SmallDisk {
         &self.0
     }
 
-    /// Fills the disk except for `spared_bytes`. A second call takes the space that was freed meanwhile.
+    /// Fills the disk except for `spared_bytes`. A second call takes the space that was freed meanwhile, or frees some.
+    ///
+    /// The free space is measured once. So a ballast that a member releases during the call stays with the member.
     pub fn fill(&self, spared_bytes: u64) {
         let filler = std::fs::File::options().create(true).append(true).open(self.filler());
         let mut filler = filler.expect("the disk takes one more file");
-        // The loop ends when there is no free space for a page.
-        while filler.write_all(&[0; 4_096]).is_ok() {}
-        let bytes = filler.metadata().expect("an open file has a length").len();
-        filler.set_len(bytes.saturating_sub(spared_bytes)).expect("a file can be cut");
+        let length = filler.metadata().expect("an open file has a length").len();
+        let disk = rustix::fs::statvfs(&self.0).expect("the disk is mounted");
+        let free_bytes = disk.f_bavail * disk.f_frsize;
+
+        let Some(added_bytes) = free_bytes.checked_sub(spared_bytes) else {
+            filler.set_len(length.saturating_sub(spared_bytes - free_bytes)).expect("a file can be cut");
+            return;
+        };
+        // A member may take some of the space first.
+        if let Err(error) = io::copy(&mut io::repeat(0).take(added_bytes), &mut filler) {
+            assert_eq!(error.kind(), io::ErrorKind::StorageFull, "{error}");
+        }
     }
 
     /// Frees the space that [`SmallDisk::fill`] took.

@@ -1,6 +1,7 @@
 //! The ways out of a full disk: what still works there, which alarm clears itself, and the steps of the manual.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -389,14 +390,24 @@ async fn compact(client: &Client) {
     compacted.expect("the compaction ends").unwrap();
 }
 
-/// Fills the disk as another program would, until the alarm is raised. A running merge may free space meanwhile.
+/// Fills the disk as another program would, until the alarm is raised. A running merge may free space meanwhile, which
+/// is filled too. The space of a released ballast stays with the member.
 async fn fill_until_refused(member: &mut Member, disk: &SmallDisk, free_bytes: u64) {
     let client = member.client();
+    let whole_ballast = ballast_bytes(disk);
     until(member, "writes are refused", async |_| {
-        disk.fill(free_bytes);
-        is_refused(&client).await && !alarms(&client).await.is_empty()
+        let ballast = ballast_bytes(disk);
+        disk.fill(free_bytes + whole_ballast.saturating_sub(ballast));
+        // The filler may have taken a ballast that was released just now. The next round returns its space.
+        ballast_bytes(disk) == ballast && is_refused(&client).await && !alarms(&client).await.is_empty()
     })
     .await;
+}
+
+/// The space that the member's ballast holds on the disk.
+fn ballast_bytes(disk: &SmallDisk) -> u64 {
+    let files = ["wal/ballast", "data/member/ballast"].map(|path| std::fs::metadata(disk.path().join(path)));
+    files.into_iter().flatten().map(|file| file.blocks() * 512).sum()
 }
 
 /// Waits until the member takes writes, without disarming anything.

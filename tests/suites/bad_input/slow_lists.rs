@@ -19,7 +19,8 @@ use tonic::{Code, Status, Streaming};
 /// Together the values are too large for a response that is built in memory.
 const VALUES: usize = 48;
 const VALUE_BYTES: usize = 512 << 10;
-const FREED_WITHIN: Duration = Duration::from_secs(60);
+/// A stalled snapshot keeps its value files until the member ends it, which is after a minute at the earliest.
+const FREED_WITHIN: Duration = Duration::from_secs(180);
 
 fn all() -> pb::RangeRequest {
     kv::range("k", "l")

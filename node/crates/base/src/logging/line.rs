@@ -190,13 +190,22 @@ fn push_key(out: &mut Vec<u8>, field: &Field<'_>) {
     out[start..].iter_mut().filter(|byte| **byte == b'_').for_each(|byte| *byte = b'-');
 }
 
-/// The last two segments of a path, as in zap's short caller. A deeper file of Kuorum begins with its top module, so
-/// that a search for `backup/` finds all lines about backups.
+/// Shortens the path of a line's caller. A library's file keeps its last two segments, as in zap's short caller. A file
+/// of Kuorum begins with its subject, so that a search for `backup/` finds all lines about backups.
 fn short_path(path: &str) -> &str {
-    if let Some(ours) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) {
-        return ours.split_once("src/").map(|(_, below)| below).filter(|below| below.contains('/')).unwrap_or(ours);
+    /// The crates that have one subject. In the others, each top module has its own.
+    const SUBJECT_CRATES: [&str; 2] = ["backup/", "external/"];
+
+    let Some(from_crate) = path.strip_prefix("node/crates/").or(path.strip_prefix("node/")) else {
+        return path.rmatch_indices('/').nth(1).map_or(path, |(at, _)| &path[at + 1..]);
+    };
+    if SUBJECT_CRATES.iter().any(|name| from_crate.starts_with(name)) {
+        return from_crate;
     }
-    path.rmatch_indices('/').nth(1).map_or(path, |(at, _)| &path[at + 1..])
+    match from_crate.split_once("src/") {
+        Some((_, from_module)) if from_module.contains('/') => from_module,
+        _ => from_crate,
+    }
 }
 
 fn push_display(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
@@ -244,12 +253,14 @@ mod tests {
     #[test]
     fn a_caller_names_its_top_module() {
         let paths = [
-            "node/crates/backup/src/backup/host/losses.rs",
+            "node/crates/raft/src/transport/link/dialer.rs",
             "node/crates/wal/src/tail.rs",
             "node/src/server.rs",
             "raft-0.7.0/src/raft.rs",
         ];
-        assert_eq!(paths.map(short_path), ["backup/host/losses.rs", "wal/src/tail.rs", "src/server.rs", "src/raft.rs"]);
+        let short = ["transport/link/dialer.rs", "wal/src/tail.rs", "src/server.rs", "src/raft.rs"];
+        assert_eq!(paths.map(short_path), short);
+        assert_eq!(short_path("node/crates/backup/src/runner/losses.rs"), "backup/src/runner/losses.rs");
     }
 
     fn check(format: LogFormat, message: &str, fields: &[Field<'_>]) -> String {

@@ -9,7 +9,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use kuorum::log::{
-    EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogOptions, Metadata, Recovered, SnapshotMark, Term,
+    EntryKind, FileDisk, HardState, Index, Log, LogEntry, LogError, LogOptions, Metadata, Recovered, SnapshotMark,
+    Term, TornTail,
 };
 use sha1::{Digest, Sha1};
 
@@ -104,4 +105,13 @@ fn we_read_and_continue_etcds_wal() {
         let theirs = walcheck(&["read", path.to_str().unwrap()]);
         assert_eq!(describe(&open(&path).1), theirs, "seed {seed}, continued");
     }
+}
+
+/// Programs outside of this workspace name these fields.
+#[test]
+fn the_reports_of_corruption_keep_their_public_fields() {
+    let TornTail { file, offset, damage, .. } =
+        TornTail { file: "0.wal".into(), offset: 8, bytes: 4, damage: "bad CRC" };
+    let error = LogError::Corrupt { file, offset, damage, evidence: "a record follows".into() };
+    assert!(error.to_string().contains("0.wal is corrupt at offset 8 (bad CRC)"), "{error}");
 }

@@ -310,7 +310,7 @@ fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>
             segment = torn.file,
             offset = torn.offset,
             bytes = torn.bytes,
-            corruption = torn.corruption
+            damage = torn.damage
         );
     }
     for name in &recovered.foreign {

@@ -12,7 +12,7 @@ pub enum LogError {
     /// sync.
     Io { op: &'static str, file: String, offset: u64, source: io::Error },
     /// A record is corrupt, and later records are intact. A torn write does not look like that.
-    Corrupt { file: String, offset: u64, corruption: &'static str, evidence: String },
+    Corrupt { file: String, offset: u64, damage: &'static str, evidence: String },
     /// An intact record contradicts the records before it.
     Inconsistent { file: String, offset: u64, reason: String },
     /// The segments have a gap in their sequence, or start after the snapshot mark.
@@ -58,9 +58,9 @@ impl fmt::Display for LogError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io { op, file, offset, source } => write!(f, "WAL: {op} of {file} at offset {offset}: {source}"),
-            Self::Corrupt { file, offset, corruption, evidence } => write!(
+            Self::Corrupt { file, offset, damage, evidence } => write!(
                 f,
-                "WAL segment {file} is corrupt at offset {offset} ({corruption}) and {evidence}, so this is not a torn \
+                "WAL segment {file} is corrupt at offset {offset} ({damage}) and {evidence}, so this is not a torn \
                  write, and acknowledged records are lost here"
             ),
             Self::Inconsistent { file, offset, reason } => write!(f, "WAL segment {file} at offset {offset}: {reason}"),

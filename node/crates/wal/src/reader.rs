@@ -229,5 +229,5 @@ impl Reader {
 }
 
 fn corrupt(file: String, offset: u64, corruption: &'static str) -> LogError {
-    LogError::Corrupt { file, offset, corruption, evidence: "it was intact when it was written".into() }
+    LogError::Corrupt { file, offset, damage: corruption, evidence: "it was intact when it was written".into() }
 }

@@ -47,7 +47,8 @@ pub struct TornTail {
     pub file: String,
     pub offset: u64,
     pub bytes: u64,
-    pub corruption: &'static str,
+    /// The fault of the first truncated record.
+    pub damage: &'static str,
 }
 
 /// The state that the WAL needs to resume writing.
@@ -184,7 +185,7 @@ impl ReadSegment {
         LogError::Corrupt {
             file: self.name.to_string(),
             offset: self.end,
-            corruption: "it ends early, as after a truncation or after an archive was unpacked over a used directory",
+            damage: "it ends early, as after a truncation or after an archive was unpacked over a used directory",
             evidence: format!("segment {next} does not continue it"),
         }
     }
@@ -216,7 +217,7 @@ fn list(disk: &dyn Disk) -> Result<(Vec<SegmentName>, Vec<String>), LogError> {
 }
 
 pub(super) fn corrupt(scanner: &SegmentScanner, corruption: &'static str, evidence: String) -> LogError {
-    LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, corruption, evidence }
+    LogError::Corrupt { file: scanner.name.clone(), offset: scanner.offset, damage: corruption, evidence }
 }
 
 /// Classifies the bytes after the last good record of the last segment. Returns the torn tail, or an error for
@@ -237,7 +238,9 @@ pub(super) fn classify_tail(
     rest.truncate(count);
     let offset = scanner.offset;
     match torn_write::classify(&rest, offset, scanner.chain.unwrap_or(0), newest) {
-        TailKind::Torn => Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, corruption })),
+        TailKind::Torn => {
+            Ok(Some(TornTail { file: scanner.name.clone(), offset, bytes: used - offset, damage: corruption }))
+        }
         TailKind::Corrupt { later } => {
             let evidence = format!("a record at offset {} was written after it", offset + later as u64);
             Err(corrupt(scanner, corruption, evidence))

@@ -84,7 +84,7 @@ impl SegmentFile {
         }
         let Some(&offset) = self.lost_at.get() else { return Ok(()) };
         let evidence = "it was intact when it was written".to_owned();
-        Err(LogError::Corrupt { file: name, offset, corruption: "another program has truncated it", evidence })
+        Err(LogError::Corrupt { file: name, offset, damage: "another program has truncated it", evidence })
     }
 
     /// Writes the file again under its name, durably. Appends wait for that.

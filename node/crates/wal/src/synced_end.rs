@@ -90,7 +90,7 @@ pub(super) fn judge(synced: Option<&SyncedEnd>, found: &FoundEnd) -> Result<Opti
     }
     let lost = |corruption| {
         let evidence = format!("{END_NAME} says that it was synced up to offset {}", synced.end);
-        Err(LogError::Corrupt { file: found.segment.to_string(), offset: found.end, corruption, evidence })
+        Err(LogError::Corrupt { file: found.segment.to_string(), offset: found.end, damage: corruption, evidence })
     };
     if found.file_bytes < synced.end {
         let is_torn = found.end >= synced.last_write && found.torn_end.is_some();

@@ -635,7 +635,7 @@ impl Script {
             writeln!(out, "entry {}@{} {shown:?} {} bytes", entry.index, entry.term, entry.data.len())?;
         }
         if let Some(torn) = recovered.torn_tail {
-            writeln!(out, "torn {} bytes at {} in {}: {}", torn.bytes, torn.offset, torn.file, torn.corruption)?;
+            writeln!(out, "torn {} bytes at {} in {}: {}", torn.bytes, torn.offset, torn.file, torn.damage)?;
         }
         if !recovered.foreign.is_empty() {
             writeln!(out, "foreign {:?}", recovered.foreign)?;

@@ -1,6 +1,7 @@
 //! State that must survive a restart, such as leases, alarms, compactions and members. Also the way in which a member
 //! stops.
 
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -277,16 +278,22 @@ async fn a_member_killed_before_its_first_write_starts_again() {
 /// Holds the port of the first TCP socket, as a process that is still ending would, until five calls of `bind` have
 /// failed. Then it releases the port, and creates the directory `RELEASED`.
 const HOLDS_PORT: &str = r#"#define _GNU_SOURCE
+#include <stdio.h>
 #include <stdlib.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
-static int calls, holder;
+static int calls, holder, on = 1;
 int bind(int fd, const struct sockaddr *address, socklen_t length) {
     if (address->sa_family == AF_INET && ++calls == 1) {
         holder = socket(AF_INET, SOCK_STREAM, 0);
-        if (syscall(SYS_bind, holder, address, length) || listen(holder, 1)) abort();
+        /* Connections to the port may still be in TIME_WAIT. */
+        setsockopt(holder, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
+        if (syscall(SYS_bind, holder, address, length) || listen(holder, 1)) {
+            perror("the test's library cannot hold the port");
+            abort();
+        }
     } else if (address->sa_family == AF_INET && calls == 6) {
         close(holder);
         mkdir(getenv("RELEASED"), 0700);
@@ -294,13 +301,24 @@ int bind(int fd, const struct sockaddr *address, socklen_t length) {
     return syscall(SYS_bind, fd, address, length);
 }"#;
 
-/// Case 57 failed once in twenty runs. The process that had chosen the port still held it.
+/// Leaves a connection to the port in `TIME_WAIT`, as the port's last owner would.
+fn leave_time_wait(port: u16) {
+    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    let client = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    // The side that closes first waits.
+    drop(listener.accept().unwrap());
+    drop(client);
+}
+
+/// The process that chose a port for a member may still hold it when the member starts, as in case 57.
 #[tokio::test]
 async fn a_port_is_waited_for_while_its_last_owner_ends() {
     let mut member = Member::new(&Subject::kuorum(), &[]);
     let library = files::compile_library(member.home(), HOLDS_PORT);
     let released = member.home().join("released");
     member.preload(&library, "RELEASED", &released);
+    leave_time_wait(member.client_port);
+    leave_time_wait(member.peer_port);
     member.start_ready().await;
     assert!(released.exists(), "the port was never in use");
 }

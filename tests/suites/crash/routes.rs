@@ -88,6 +88,30 @@ async fn a_corrupt_backup_is_passed_over_unless_that_loses_writes() {
     assert_eq!(target.restore(&[]).json()["revision"], mended);
 }
 
+/// After a quorum loss, `kuorum status` advises to add the offered flag to the start that restores the backups.
+#[tokio::test]
+async fn a_member_starts_from_the_revision_that_a_failed_verification_offers() {
+    let target = Target::new();
+    let mut member = target.member(&["--backup-tail-interval=0"]).await;
+    let cluster_id = member.client().status().await.header.unwrap().cluster_id;
+    write_and_back_up(&member, &[]).await;
+    let intact = write_and_back_up(&member, &[]).await;
+    write_and_back_up(&member, &[]).await;
+    member.kill();
+    target.corrupt_newest("-increment");
+
+    let cluster = format!("--restore-cluster={cluster_id:x}");
+    let failed = run_with(&[], &["backup", "verify", target.path(), &cluster]);
+    assert_eq!(failed.code, 1, "{failed:?}");
+    let mut offer = failed.err.split([' ', ';', '\n']).skip_while(|word| *word != "--restore-revision");
+    let (flag, revision) = offer.next().zip(offer.next()).expect(&failed.err);
+
+    let source = format!("--restore-from={}", target.path());
+    let restored = Member::started(&Subject::kuorum(), &[&source, &cluster, flag, revision]).await;
+    let found = restored.client().kv.range(kv::get("k")).await.unwrap().into_inner();
+    assert_eq!(found.kvs[0].mod_revision, intact);
+}
+
 #[tokio::test]
 async fn a_new_key_alone_opens_the_newest_state() {
     let (target, key) = (Target::new(), tempfile::NamedTempFile::new().unwrap());

@@ -15,7 +15,7 @@ use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::subject::Subject;
 use serde_json::json;
 
-use super::load::{self, Target};
+use super::load::{self, Length, Target};
 use super::report::{Measure, Report, median};
 use super::servers;
 use super::stages::{Plan, SETTLE, thousands};
@@ -24,8 +24,8 @@ use super::workloads::{Keys, Puts, Source};
 const KEYS: Keys = Keys { prefix: "/bench/p/", count: 10_000 };
 /// The plugin of these rows. It checks the value length of puts under a prefix.
 const PLUGIN: &str = "bench";
-/// Differences of a few percent need more turns than other rows.
-const PAIRS_PER_TURN: usize = 3;
+/// A turn is this many times as long as a burst. The CPU time per put of a burst varies by more than a plugin costs.
+const BURSTS_PER_TURN: u32 = 3;
 const LOOK_AT_CHILD: Duration = Duration::from_micros(500);
 
 /// The plugin that checks the puts of a row.
@@ -82,7 +82,8 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
     }
     let member = servers::member(&Subject::shipped(), None);
     let [mut ratios, mut call_us]: [[Vec<f64>; 5]; 2] = Default::default();
-    for turn in 0..PAIRS_PER_TURN * plan.alternations {
+    let length = Length::Time { warm_up: plan.warm_up, measured: plan.measured * BURSTS_PER_TURN };
+    for turn in 0..plan.alternations {
         let mut rates = [0.0; 5];
         // The variants take turns to come first, because a store grows and a machine warms up.
         for place in 0..Asked::ALL.len() {
@@ -92,7 +93,7 @@ fn measure_puts(plan: &Plan, clients: usize, report: &mut Report) -> Result<(), 
             let seed = plan.seed + u64::try_from(turn).unwrap_or(0);
             let mut workload = Puts { source: Source::new(KEYS, seed), left: u64::MAX };
             let before = calls(&member);
-            let run = load::run(&Target::of([&member]), clients, &mut workload, plan.length())?;
+            let run = load::run(&Target::of([&member]), clients, &mut workload, length)?;
             let after = calls(&member);
             call_us[asked as usize].push((after[0] - before[0]) * 1e6 / (after[1] - before[1]).max(1.0));
             let measure = Measure::of(&run);

@@ -5,7 +5,7 @@ set -euo pipefail
 
 if (($# < 2)); then
   echo "usage: $0 BINARY NAME [users] [quota] [backups] [recordings] [takeover] [value-files] [level-4] [interrupted]" \
-    "[set-aside] [tail] [undo] [restored-backups] [held-history] [failover]" >&2
+    "[set-aside] [tail] [undo] [restored-backups] [held-history] [failover] [quota-alarm] [plugin-state] [medium-values]" >&2
   exit 2
 fi
 golden=$(realpath "$(dirname "$0")")
@@ -438,6 +438,125 @@ held_history() {
   transcript held-history-wal-alone 'unpack held-history' 'remove data/member/store' "${steps[@]}"
 }
 
+# The quota has raised NOSPACE. A higher quota ends the alarm only if the store still records that cause.
+quota_alarm() {
+  begin killed
+  start "$binary" --quota-backend-bytes 1048576
+  etcdctl put app/a 1
+  if printf '%01100000d' 1 | etcdctl put too-large; then false; fi
+  etcdctl alarm list | grep NOSPACE
+  stop TERM
+  pack quota-alarm data
+  transcript quota-alarm 'unpack quota-alarm' 'start --quota-backend-bytes 1048576' 'put app/a 5' \
+    'kuorum quota set 64MiB' 'put app/a 5'
+}
+
+# The kinds of plugin that have a state.
+stateful=(compaction quota backup-schedule)
+
+# collector KIND FUNCTION PLAN enforces a script whose state lists the tags that it was configured with.
+collector() {
+  cat >"$1.js" <<END
+/* kuorum
+name = "$1"
+kind = "$1"
+*/
+export function $2({ state = [] }, { tag }) {
+  return { $3, state: [...new Set([...state, tag])], nextCallInMs: 1000 };
+}
+END
+  # An unoptimized build compiles the script engine for minutes.
+  kuorum plugin load "$1.js" --config-json '{"tag":"first"}' --wait 600
+  kuorum plugin activate "$1"
+  await has_tag "$1" first
+}
+
+has_tag() { kuorum plugin inspect "$1" --output json | grep -P "\"state\":\[[^]]*\"$2\""; }
+
+# add_tag TAG makes a new revision of each collector, and waits for its state.
+add_tag() {
+  local kind
+  for kind in "${stateful[@]}"; do
+    kuorum plugin configure "$kind" --config-json "{\"tag\":\"$1\"}"
+    await has_tag "$kind" "$1"
+  done
+}
+
+# ask_states STATE CHANGES notes the answer too, so that the release cannot record a lost state as correct.
+ask_states() {
+  local kind
+  for kind in "${stateful[@]}"; do
+    echo "kuorum plugin inspect $kind --output json ->" /plugin/states/0/{kind,state,changes}
+    printf '    %s\n' 'exit code 0' "/plugin/states/0/kind=\"$kind\" /plugin/states/0/state=$1 /plugin/states/0/changes=$2"
+  done
+}
+
+# A plugin that has lost its state can't compute the earlier tags again. The full backup has two tags, and the increment the third.
+plugin_state() {
+  begin killed
+  mkdir backups
+  start "$binary" --backup-dir backups
+  etcdctl put app/a 1
+  collector compaction planCompaction "reason: 'idle'"
+  collector quota evaluate "alarm: 'none'"
+  collector backup-schedule planBackup "action: 'none'"
+  add_tag second
+  kuorum backup now --full
+  local full two three
+  full=$(revision) two=$(ask_states '["first","second"]' 2) three=$(ask_states '["first","second","third"]' 3)
+  etcdctl put app/a 2
+  add_tag third
+  etcdctl put app/a 3
+  kuorum backup now
+  kuorum snapshot save snapshot.db
+  stop TERM
+  pack plugin-state data backups snapshot.db
+  # A rollback returns to the state that the previous revision has left.
+  transcript plugin-state 'unpack plugin-state' start "$three" 'kuorum plugin rollback quota' \
+    'kuorum plugin inspect quota --output json -> /plugin/states/0/state' \
+    '    exit code 0' '    /plugin/states/0/state=["first","second"]'
+  transcript plugin-state-wal-alone 'unpack plugin-state' 'remove data/member/store' start "$three"
+  transcript plugin-state-snapshot 'unpack plugin-state' 'remove data' "$(restore snapshot.db)" start "$three"
+  transcript plugin-state-backups 'unpack plugin-state' 'remove data' "$(restore --from backups)" start "$three" stop \
+    'remove data' "$(restore --from backups --revision "$full")" start "$two"
+}
+
+# put_medium KEY BYTES writes a value that looks random, and is the same in every release. It begins with the key in brackets.
+put_medium() {
+  local block
+  for block in {1..32}; do sha512sum <<<"$1 $block"; done | cut -c -128 | tr a-f A-F | basenc --base16 --decode >noise
+  { printf '[%s]' "$1" && head -c $(($2 - ${#1} - 2)) noise; } | etcdctl put "$1"
+}
+
+is_in_value_file() { grep --quiet --recursive --fixed-strings "[$1]" data/member/store/values; }
+
+# Medium values in a table, in the copy from a garbage collection, in an appended file, and one that only the WAL vouches for.
+# A learner that never starts is the peer that value files require. The transcripts then collect garbage among the values.
+medium_values() {
+  begin killed
+  start "$binary"
+  await test -f data/member/store/values/converted
+  put_medium table 1024
+  etcdctl member add n0 --learner --peer-urls unix://n0:0
+  for _ in 1 2 3; do put_medium copied 768; done
+  etcdctl compact --physical "$(revision)"
+  etcdctl defrag
+  ls data/member/store/values/copy-*
+  for _ in 1 2; do put_medium appended 2047; done
+  stop TERM
+  start "$binary"
+  put_medium replayed 1024
+  local key hash last
+  hash=$(ask_hash) last=$(revision)
+  stop KILL
+  for key in copied appended replayed; do is_in_value_file "$key"; done
+  if is_in_value_file table; then false; fi
+  pack medium-values data
+  # A hash does not read the value files, so only `keys` shows that the values are there.
+  transcript medium-values 'unpack medium-values' start "$hash" "compact $last" defragment stop start 'keys 0'
+  transcript medium-values-wal-alone 'unpack medium-values' 'remove data/member/store' start "$hash"
+}
+
 # The members below call each other at Unix sockets, so a transcript needs no fixed port.
 
 # flags NAME MEMBER... prints the flags of a member of that cluster.
@@ -629,6 +748,9 @@ fi
 if has undo; then undo_journal; fi
 if has restored-backups; then restored_backups; fi
 if has held-history; then held_history; fi
+if has quota-alarm; then quota_alarm; fi
+if has plugin-state; then plugin_state; fi
+if has medium-values; then medium_values; fi
 lacks+='users '
 if has failover; then failover; fi
 if has interrupted; then

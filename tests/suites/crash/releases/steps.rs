@@ -12,6 +12,7 @@
 //! | `events REVISION` | all events from that revision on |
 //! | `leases`, `members`, `users` | leases with their keys; members; users and roles with their permissions |
 //! | `get KEY`, `put KEY BYTES`, `revoke LEASE` | one request |
+//! | `compact REVISION`, `defragment` | a physical compaction; a defragmentation, which also collects the garbage of value files |
 //! | `kuorum WORD... [-> POINTER...]` | the exit code, and these fields of each line of JSON |
 //!
 //! Paths are relative to a temporary directory, in which `golden` leads to tests/data/golden.
@@ -85,6 +86,14 @@ impl Stage {
             ["revoke", lease] => {
                 let request = pb::LeaseRevokeRequest { id: number(lease) };
                 let _: pb::LeaseRevokeResponse = self.call("/etcdserverpb.Lease/LeaseRevoke", request).await?;
+            }
+            ["compact", revision] => {
+                let request = pb::CompactionRequest { revision: number(revision), physical: true };
+                let _: pb::CompactionResponse = self.call("/etcdserverpb.KV/Compact", request).await?;
+            }
+            ["defragment"] => {
+                let request = pb::DefragmentRequest {};
+                let _: pb::DefragmentResponse = self.call("/etcdserverpb.Maintenance/Defragment", request).await?;
             }
             ["login", name, password] => {
                 let token = log_in_when_ready(&self.member.client().channel, name, password).await;

@@ -67,7 +67,7 @@ soak: build ## three members beside hostile clients: SOAK='--minutes 5'
 
 # Three members go from the previous release to this build and back under load: about three minutes. They finalize only if that
 # release has a lower feature level. The first run builds the release from git, unless PREVIOUS_BIN names its binary.
-PREVIOUS ?= 4e7a1889
+PREVIOUS ?= 1f2b27b0
 PREVIOUS_BIN ?= $(TARGET)/releases/$(PREVIOUS)/kuorum
 
 upgrade-test: suite-binary $(PREVIOUS_BIN) ## a rolling upgrade from a release, and back: PREVIOUS=COMMIT

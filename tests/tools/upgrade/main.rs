@@ -17,7 +17,7 @@ use kuorum_tests::cluster::{Cluster, FORGOTTEN_AFTER};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::ask;
 use kuorum_tests::plugin_file::golden_path;
-use kuorum_tests::random::seed;
+use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, eventually, kv};
 
@@ -27,7 +27,8 @@ const MEMBERS: usize = 3;
 /// The usual election timeout, and a Raft log that is long enough for a restart but not for [`MISSED_WRITES`].
 const FLAGS: [&str; 3] = ["--election-timeout=1000", "--snapshot-count=200", "--snapshot-catchup-entries=500"];
 const MISSED_WRITES: usize = 1_000;
-const LARGE_VALUES: usize = 100;
+/// The number of large values, and of medium values.
+const FILED_VALUES: usize = 100;
 const WRITES_AT_ONCE: usize = 16;
 /// The longest pause of writes while members are replaced.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -54,9 +55,11 @@ fn main() -> ExitCode {
 async fn upgrade(previous: &Subject, current: &Subject) -> Duration {
     let seed = seed("upgrade");
     let mut cluster = Cluster::started(previous, MEMBERS, &FLAGS).await;
-    // Each Raft snapshot then has values from value files.
-    for number in 0..LARGE_VALUES {
+    // Each Raft snapshot then has values from value files. A medium value goes there only if it looks random.
+    let mut random = Random::new(seed);
+    for number in 0..FILED_VALUES {
         cluster.client(0).put_for_sure(put(format!("large/{number}"), 15_000)).await;
+        cluster.client(0).put_for_sure(kv::put(format!("medium/{number}"), random.bytes(1_000))).await;
     }
     ask(&cluster.members[0], &["load", &golden_path(GUARD.0).to_string_lossy()]).json();
     ask(&cluster.members[0], &["activate", GUARD.0]).json();

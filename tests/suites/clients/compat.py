@@ -65,11 +65,17 @@ backup now --full --output json
 backup list --output json
 backup list backups --output json
 backup verify backups --output json
+backup copy backups copied --output json
 backup restore --from backups --data-dir from-backups --write-out json
 snapshot save snapshot.db
 snapshot status snapshot.db --write-out json
 snapshot verify snapshot.db --write-out json
 snapshot restore snapshot.db --data-dir from-snapshot --write-out json
+keys list --prefix /a/ --output json
+keys get /a/b/c --output json
+keys diff --prefix /a/ --revision 1 --output json
+keys log --prefix /a/ --output json
+keys restore --prefix /a/ --revision 2 --to-prefix /restored/ --yes --output json
 upgrade status --output json
 upgrade finalize --output json
 top --output json
@@ -286,12 +292,15 @@ def session(release: Release) -> tuple[dict[str, str], str]:
     """The output of each command of SESSION, and the member's metrics after them."""
     home = release.tree / "session"
     (home / "backups").mkdir(parents=True)
+    (home / "copied").mkdir()
     (home / "golden").symlink_to(WORKSPACE / "tests/data/golden")
     (home / "policies.toml").write_text(POLICIES)
     run("tar", "-xzf", "golden/releases/level-3/recording.tar.gz", cwd=home)
     os.environ["KUORUM_BIN"] = str(release.binary)
     cluster = Cluster(home, 1, flags=[f"--backup-dir={home}/backups", "--metrics=extensive"])
     address = os.environ["KUORUM_ENDPOINTS"] = f"127.0.0.1:{cluster.ports[0]}"
+    # `keys restore` keeps its journal in the cache directory.
+    env = os.environ | {"XDG_CACHE_HOME": str(home / "cache")}
     outputs = {}
     for line in SESSION.strip().splitlines():
         cluster.ask(0, "kv/put", key="L2EvYi9j", value="MQ==")  # /a/b/c=1
@@ -299,7 +308,7 @@ def session(release: Release) -> tuple[dict[str, str], str]:
             member = cluster.ask(0, "maintenance/status")["header"]["member_id"]
             cluster.ask(0, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
         # The exit code 1 may be a finding, such as that alarm.
-        done = subprocess.run([release.binary, *line.split()], cwd=home, text=True, capture_output=True, check=False)
+        done = subprocess.run([release.binary, *line.split()], cwd=home, env=env, text=True, capture_output=True, check=False)
         if line.endswith("json"):
             outputs[line] = done.stdout.strip() or sys.exit(f"FAILED: {release.binary} {line}\n{done.stderr}")
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:

@@ -53,6 +53,7 @@ problem_codes! {
     Plugin = "plugin", Critical;
     MemberUnreachable = "member-unreachable", Warning;
     PeerBlocked = "peer-blocked", Warning;
+    PeerUrl = "peer-url", Warning;
     MemberWaiting = "member-waiting", Warning;
     TwoVoters = "two-voters", Warning;
     EvenVoters = "even-voters", Warning;

@@ -117,6 +117,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::Plugin => ("has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
         Code::MemberUnreachable => ("is unreachable, or does not reach a peer", "is no longer reported as unreachable"),
         Code::PeerBlocked => ("accepts no connection from a peer", "is no longer reported as blocked for a peer"),
+        Code::PeerUrl => ("has other peer URLs than the member list", "is no longer reported with other peer URLs"),
         Code::MemberWaiting => ("runs, but waits and does not serve", "no longer waits"),
         Code::TwoVoters => ("sees that the cluster has only two voters", "no longer warns of two voters"),
         Code::EvenVoters => ("sees an even number of voters", "no longer warns of an even number of voters"),

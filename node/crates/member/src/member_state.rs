@@ -79,6 +79,24 @@ pub struct MemberState {
     /// `None` outside a StatefulSet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Pod>,
+    /// Set if the member list has other peer URLs for it than its flags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_url_mismatch: Option<PeerUrlMismatch>,
+    /// Whether its data directory was made by a restore, in this process or an earlier one.
+    #[serde(default)]
+    pub was_restored: bool,
+    /// Whether it has no data, and puts off its `--restore-from` because a member of another cluster still runs.
+    #[serde(default)]
+    pub is_restore_blocked: bool,
+}
+
+/// A member's entry in the member list, which differs from the peer URLs that its flags advertise.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerUrlMismatch {
+    /// The peer URLs in the member list at the time of the comparison.
+    pub listed: Vec<String>,
+    /// Whether one of them still leads to the member.
+    pub is_reachable: bool,
 }
 
 /// How current the data of a standby is.

@@ -8,7 +8,7 @@
 //! `run_books` restores, deletes and moves a member's directory. `replacement` runs `kuorum member replace`.
 //! `users` checks that all members authorize alike. `discovery` has members that look for each other.
 //! `second_cluster` has a first member that returns without its data. `auto_join` has members that need no operator.
-//! `only_copy` has a wrong majority and forced members.
+//! `only_copy` has a wrong majority and forced members. `forcing` has members that are forced a second time.
 //! `volumes` has directories that are mounted over or missing. `procedures` follows the manual of disaster recovery.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
 //! `closed_port` has a member that nobody can dial.
@@ -32,6 +32,7 @@ mod divergence;
 mod drills;
 mod faults;
 mod follow;
+mod forcing;
 mod greedy;
 mod key_history;
 mod leases;

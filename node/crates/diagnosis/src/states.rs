@@ -76,7 +76,7 @@ fn is_better_state(from_client: &MemberState, known: Option<MemberState>, member
 pub(crate) fn find(remedies: &Remedies<'_>, state: &MemberState) -> Vec<Problem> {
     let mut problems = Vec::new();
     problems.extend(find_wait(state));
-    problems.extend(find_leftover_force(state));
+    problems.extend(find_leftover_force(remedies, state));
     for copy in &state.set_aside {
         problems.push(describe_set_aside_copy(remedies, state, copy));
     }
@@ -84,17 +84,24 @@ pub(crate) fn find(remedies: &Remedies<'_>, state: &MemberState) -> Vec<Problem>
 }
 
 /// Returns a note if `--force-new-cluster` is still set from an earlier forced start.
-fn find_leftover_force(state: &MemberState) -> Option<Problem> {
+fn find_leftover_force(remedies: &Remedies<'_>, state: &MemberState) -> Option<Problem> {
     if !state.has_leftover_force {
         return None;
     }
 
     let remove = Command::RemoveFile { path: state.force_flag_file.as_ref()? };
     let text = "ignored --force-new-cluster, because an earlier start already used that flag; no member was dropped";
-    let advice = format!(
-        "remove that flag and --notify-clients; only to force the member a second time, stop it, run `{remove}` on its \
-         machine, and start it with both flags"
-    );
+    let force_again = format!("stop it, run `{remove}` on its machine, and start it with");
+    let advice = if remedies.commits_writes {
+        format!(
+            "remove that flag and --notify-clients; only to force the member a second time, {force_again} both flags"
+        )
+    } else {
+        format!(
+            "if the other members are lost, and this one is to continue alone, {force_again} --force-new-cluster \
+             --notify-clients; otherwise remove those flags"
+        )
+    };
     Some(problem(Note, ProblemCode::LeftoverForce, text, advice))
 }
 

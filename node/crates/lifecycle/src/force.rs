@@ -32,6 +32,7 @@ use crate::{recovery, second_cluster};
 pub(crate) struct Force<'a> {
     pub(crate) own: &'a OwnData,
     pub(crate) role: ForcedRole,
+    pub(crate) flag: ForceFlag,
     /// The highest revision and generation that any earlier recovery is known to have reached.
     pub(crate) known: HighWater,
     /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
@@ -40,7 +41,7 @@ pub(crate) struct Force<'a> {
 
 /// Drops the other members, so that this one is a cluster of its own. Returns the changed data.
 pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
-    let Force { own, role, known, bump_revision } = *force;
+    let Force { own, role, flag, known, bump_revision } = *force;
     let member_id = own.member;
 
     // A bump that is too large is refused before anything changes.
@@ -53,10 +54,15 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
     check_is_member(member_id, &data.members)?;
 
+    // A start ignores a spent flag while the marker below exists, and so would not resume after a crash.
+    if flag == ForceFlag::Spent {
+        data.dir.set_force_flag(ForceFlag::New)?;
+    }
+
     // While this marker exists, only a forced start opens the data. The others are recorded before they are forgotten.
     data.dir.write(Marker::Forcing, "")?;
     known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
-    let history = History { last_force: role.forced_start(own, known, clock::unix_ms()), ..data.history() };
+    let history = History { last_force: role.forced_start(flag, own, known, clock::unix_ms()), ..data.history() };
     known_peers::save_history(&data.dir, data.id, &history)?;
     if role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
         let mut others = data.members.list();

@@ -40,6 +40,8 @@ const REMOVAL_REPORTS_MAX: u32 = 40;
 const TICK: Duration = Duration::from_secs(1);
 /// How often a member that has a leader asks the peers that are not connected.
 const ABSENT_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a member that has ignored `--force-new-cluster` may be without a leader before it says so again.
+const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 /// A member's view of its own membership when a peer refuses its connection.
 #[derive(Clone, Copy, Debug)]
@@ -339,7 +341,9 @@ impl MembershipWatch {
     /// Finds and publishes the membership status once a tick.
     fn run(&self, config: &Config, options: &Options) {
         let mut log = WaitLog::default();
+        let mut force_log = WaitLog::default();
         let mut last_poll = Stopwatch::start();
+        let started = Stopwatch::start();
 
         while !self.0.members.was_removed(self.0.own.member) {
             std::thread::sleep(TICK);
@@ -351,6 +355,7 @@ impl MembershipWatch {
 
             let Some(membership) = self.find_membership_status(config, &mut last_poll) else { continue };
             self.publish(&membership, &mut log);
+            self.remind_of_ignored_force(started, &mut force_log);
             if options.auto_join && !self.0.has_leader.load(Ordering::Relaxed) {
                 self.follow_removal(&membership);
             }
@@ -481,6 +486,18 @@ impl MembershipWatch {
         for member in listed_with(config, local, &urls).unwrap_or_default() {
             peers.introduce(MemberId(member.id), &member.peer_urls);
         }
+    }
+
+    /// Logs how to force this member, if it has ignored `--force-new-cluster` and has no leader. Whoever has set the
+    /// flag then waits for a cluster of one. `started` measures the time since this member began to serve.
+    fn remind_of_ignored_force(&self, started: Stopwatch, log: &mut WaitLog) {
+        let leaderless = self.0.last_leader.lock().unwrap_or(started).elapsed();
+        if leaderless < ELECTION_GRACE || !self.0.state.get().has_leftover_force {
+            return;
+        }
+
+        let wait_reason = WaitReason::ForceIgnored;
+        log.say_with_remedy(wait_reason.headline(), &wait_reason.wait_report(&self.0.dir.names()));
     }
 
     /// Logs a disputed membership, and publishes it for `kuorum status`. Any other status clears that report.

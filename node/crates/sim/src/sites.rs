@@ -1,4 +1,4 @@
-//! Up to four recoveries in a row, of one, three or five voters and a standby.
+//! Up to four recoveries in a row, of one, two, three or five voters and a standby.
 //!
 //! An operator fails over, goes back, forces a voter, restores and rebuilds, and often leaves the flags behind. A
 //! supervisor starts whatever has exited. The link between the sites fails in one direction, or in both.
@@ -87,7 +87,7 @@ impl Log {
 impl Sites {
     pub(super) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let voters = random.pick(&[1, 3, 5]);
+        let voters = random.pick(&[1, 2, 3, 5]);
         let mut sites = Self {
             has_backups: random.permille(500),
             random,

@@ -57,7 +57,7 @@ impl MemberDir {
 
     /// Records the id that the others have given this member. From here on, every start finishes the rebuild.
     pub(crate) fn record_new_id(&self, identity: MemberIdentity, reason: Option<String>) -> Result<(), FileError> {
-        self.spend_force_flag()?;
+        self.change_force_flag(ForceFlag::after_rebuild)?;
 
         let former_id = self.read_wal().map_or(0, |log| log.metadata.node_id);
         let addition = Addition { identity, former: Some(former_id), reason };
@@ -126,7 +126,7 @@ impl MemberDir {
 
         if config.cluster.force_new {
             // The flag was left behind, and its record may have been lost with the data.
-            self.set_force_flag(ForceFlag::Spent)?;
+            self.set_force_flag(ForceFlag::Void)?;
         }
         if config.predecessor.is_none() {
             self.guard_against_etcd();

@@ -1,7 +1,7 @@
 //! The markers by which a start knows of earlier recoveries.
 //!
 //! ```text
-//! member/force-flag      "used", "used INODE", "spent" or "refused"
+//! member/force-flag      "used", "used INODE", "spent", "spent void" or "refused"
 //! member/dropped         "serving" or "excluded"
 //! member/high-water      {"revision", "generation"}
 //! member/restored-from   [CLUSTER, {"branch", "revision", "bump"}]
@@ -26,6 +26,8 @@ use crate::plan::ForceFlag;
 
 const USED: &str = "used";
 const SPENT: &str = "spent";
+/// Older builds read only the first word, and ignore any spent flag.
+const VOID: &str = "spent void";
 const REFUSED: &str = "refused";
 
 impl MemberDir {
@@ -34,6 +36,7 @@ impl MemberDir {
         let Some(text) = self.read(Marker::ForceFlag)? else { return Ok(ForceFlag::New) };
         Ok(match text.split_whitespace().next() {
             Some(USED) => ForceFlag::Used,
+            Some(SPENT) if text.trim() == VOID => ForceFlag::Void,
             Some(SPENT) => ForceFlag::Spent,
             Some(_) | None => ForceFlag::Refused,
         })
@@ -45,19 +48,25 @@ impl MemberDir {
             ForceFlag::New => self.remove(Marker::ForceFlag),
             ForceFlag::Used => self.write(Marker::ForceFlag, USED),
             ForceFlag::Spent => self.write(Marker::ForceFlag, SPENT),
+            ForceFlag::Void => self.write(Marker::ForceFlag, VOID),
             ForceFlag::Refused => self.write(Marker::ForceFlag, REFUSED),
         }
     }
 
-    /// Keeps a `--force-new-cluster` that was used before from acting again. Call it when another forced start would
-    /// drop a member: one has joined, or this one is dropped or rebuilt.
+    /// Marks a `--force-new-cluster` that was used before as spent. Call it when another forced start would drop a
+    /// member: one has joined, or this one is dropped.
     pub(crate) fn spend_force_flag(&self) -> Result<(), FileError> {
+        self.change_force_flag(ForceFlag::spent)
+    }
+
+    /// Records the result of `change` for the state of `--force-new-cluster`, unless the state stays the same.
+    pub(super) fn change_force_flag(&self, change: fn(ForceFlag) -> ForceFlag) -> Result<(), FileError> {
         let flag = self.force_flag()?;
-        let spent = flag.spent();
-        if spent == flag {
+        let changed = change(flag);
+        if changed == flag {
             return Ok(());
         }
-        self.set_force_flag(spent)
+        self.set_force_flag(changed)
     }
 
     /// Records that `--force-new-cluster` was used together with `--notify-clients` in this directory.

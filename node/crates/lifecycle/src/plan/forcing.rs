@@ -2,6 +2,9 @@
 //!
 //! The flag asks for one act, but it stays in the configuration, and a supervisor repeats the start. So the data
 //! directory records what became of it. An operator asks anew by a start without the flag, or by deleting that record.
+//!
+//! The exception is a cluster of two voters, whose fencing agent passes the flag each time the other node is lost. Both
+//! voters have every committed entry, so the flag applies again there, unless the other voter, the *partner*, runs.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_member::high_water::HighWater;
@@ -9,7 +12,8 @@ use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
 
 use super::{
-    ClusterView, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership, related_peers,
+    ClusterView, Flags, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership,
+    plan_with_intact_data, related_peers, running_peers,
 };
 
 /// For how long the others must show no quorum. Voters that have just started elect a leader in this time.
@@ -30,8 +34,11 @@ pub enum ForceFlag {
     Refused,
     /// It has made this member a cluster of one, which it still is. So a repetition drops nobody.
     Used,
-    /// It was used, and a repetition would drop other members. A start ignores it.
+    /// It was used, and a repetition would drop other members. A start ignores it, unless the member has a partner.
     Spent,
+    /// The member was rebuilt while the flag was set, so every start ignores it. Otherwise both of two voters could have
+    /// a flag that applies again, and each could drop the other.
+    Void,
 }
 
 /// The role of the member that is to be forced.
@@ -55,6 +62,8 @@ pub enum ForcedRole {
 pub struct ForceAttempt {
     pub flag: ForceFlag,
     pub role: ForcedRole,
+    /// The other voter, if this member is one of exactly two, and no forced start has dropped it.
+    pub partner: Option<MemberId>,
     /// For how long this process has polled the others, and listened for their calls.
     pub listened_ms: u64,
     pub callers: Vec<Caller>,
@@ -77,7 +86,25 @@ impl ForceFlag {
         match self {
             Self::Used if is_enabled(Failpoint::ForceRepeated) => Self::New,
             Self::Used => Self::Spent,
-            Self::New | Self::Refused | Self::Spent => self,
+            Self::New | Self::Refused | Self::Spent | Self::Void => self,
+        }
+    }
+
+    /// Returns the state of the flag once the member is rebuilt. A flag that has acted becomes `Void`.
+    #[must_use]
+    pub fn after_rebuild(self) -> Self {
+        match self.spent() {
+            Self::Spent => Self::Void,
+            other => other,
+        }
+    }
+
+    /// Returns whether a start ignores the flag without asking the peers. `partner` is as in [`ForceAttempt`].
+    pub fn is_ignored(self, partner: Option<MemberId>) -> bool {
+        match self {
+            Self::New | Self::Refused | Self::Used => false,
+            Self::Spent => partner.is_none(),
+            Self::Void => true,
         }
     }
 }
@@ -90,10 +117,11 @@ impl ForcedRole {
 
     /// Returns what the history records as its last forced start, once the member with the data `own` is forced.
     ///
-    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. Any other gets a
+    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. So does one whose `flag`
+    /// is spent: that flag may be a leftover, which must neither end a failover nor undo one. Any other gets a
     /// generation above all that are `known`, and at least the current time.
-    pub fn forced_start(self, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
-        if self == Self::Alone {
+    pub fn forced_start(self, flag: ForceFlag, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
+        if self == Self::Alone || flag == ForceFlag::Spent {
             return own.history.last_force;
         }
 
@@ -107,7 +135,11 @@ impl ForcedRole {
 /// a quorum for some seconds. Otherwise two clusters would serve the same clients.
 pub(super) fn plan(situation: &Situation<'_>, own: &OwnData) -> Plan {
     let Situation { force, peers, .. } = *situation;
-    assert_ne!(force.flag, ForceFlag::Spent, "a start ignores a spent flag");
+    assert!(!force.flag.is_ignored(force.partner), "a start does not plan with a flag that it ignores");
+
+    if force.flag == ForceFlag::Spent {
+        return plan_repetition(situation, own);
+    }
 
     if force.flag == ForceFlag::Refused && !is_enabled(Failpoint::RefusalForgotten) {
         return Plan::Refuse(WaitReason::ForceWasRefused);
@@ -131,6 +163,34 @@ pub(super) fn plan(situation: &Situation<'_>, own: &OwnData) -> Plan {
         return Plan::Force;
     }
     plan_by_silence(force, peers)
+}
+
+/// Plans for one of two voters whose flag has acted before. The member is forced again if its partner is gone.
+/// Otherwise the flag is taken for a leftover, and the member starts as if it were not set. It is never refused.
+fn plan_repetition(situation: &Situation<'_>, own: &OwnData) -> Plan {
+    let Situation { force, peers, .. } = *situation;
+    let without_flag = || {
+        let flags = &Flags { force_new: false, ..situation.flags.clone() };
+        plan_with_intact_data(&Situation { flags, ..*situation }, own)
+    };
+
+    // The partner has no quorum while this member starts, so its answer alone counts. An older build reports no id.
+    let running = running_peers(peers);
+    let may_be_partner = |cluster: &ClusterView| cluster.member.is_none() || cluster.member == force.partner;
+    if running.iter().any(|peer| peer.cluster.has_quorum || may_be_partner(peer.cluster)) {
+        return without_flag();
+    }
+    if membership(own, peers) != MembershipStatus::Member {
+        return without_flag();
+    }
+
+    // The cluster may have failed over to a standby that does not answer.
+    let has_answered = |standby: &MemberId| running.iter().any(|peer| peer.cluster.member == Some(*standby));
+    match plan_by_silence(force, peers) {
+        Plan::Force if own.standbys.iter().all(has_answered) => Plan::Force,
+        Plan::Wait(keep_listening) => Plan::Wait(keep_listening),
+        _ => without_flag(),
+    }
 }
 
 /// Forces the member once the other voters have been silent for long enough, and waits until then. Refuses if a voter

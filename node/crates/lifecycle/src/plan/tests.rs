@@ -356,13 +356,54 @@ fn a_failover_needs_ten_seconds_without_a_sign_of_the_voters() {
             caller: None,
             backups: &Backups::None,
             shortage: None,
-            force: &ForceAttempt { flag: ForceFlag::New, role: ForcedRole::Standby, listened_ms, callers },
+            force: &ForceAttempt {
+                flag: ForceFlag::New,
+                role: ForcedRole::Standby,
+                partner: None,
+                listened_ms,
+                callers,
+            },
         })
     };
     let wait = Plan::Wait(WaitReason::ProbingQuorum { seconds: 10 });
     assert_eq!([attempt(9_999, None), attempt(12_000, Some(9_999))], [wait.clone(), wait]);
     assert_eq!([attempt(10_000, None), attempt(12_000, Some(10_000))], [Plan::Force, Plan::Force]);
     assert_eq!(attempt(10_000, Some(500)), Plan::RefuseForce(WaitReason::VoterCalls { url: "peer-0".into() }));
+}
+
+#[test]
+fn a_spent_flag_forces_one_of_two_voters_only_if_nobody_else_may_serve() {
+    const PARTNER: MemberId = MemberId(2);
+    const LEARNER: MemberId = MemberId(3);
+    let attempt = |own: OwnData, answers: &[PeerAnswer], listened_ms, callers: &[Caller]| {
+        let (flag, role, callers) = (ForceFlag::Spent, ForcedRole::Member, callers.to_vec());
+        plan(&Situation {
+            directory: &Directory::Intact(own),
+            flags: &Flags { force_new: true, ..PLAIN },
+            peers: &peers(answers),
+            earlier_peers: None,
+            caller: None,
+            backups: &Backups::None,
+            shortage: None,
+            force: &ForceAttempt { flag, role, partner: Some(PARTNER), listened_ms, callers },
+        })
+    };
+    let leaderless =
+        |id| PeerAnswer::Member(ClusterView { member: Some(id), has_quorum: false, ..serving(history(1)) });
+
+    assert_eq!(attempt(own(), &[silent()], 4_999, &[]), Plan::Wait(WaitReason::ProbingQuorum { seconds: 5 }));
+    assert_eq!(attempt(own(), &[silent(), leaderless(LEARNER)], 5_000, &[]), Plan::Force);
+    for answer in [leaderless(PARTNER), forced(), member(history(2))] {
+        assert_eq!(attempt(own(), &[answer], 0, &[]), Plan::Serve);
+    }
+    let call = Caller { member: PARTNER, peer_urls: vec!["peer-0".into()], silent_ms: 500 };
+    assert_eq!(attempt(own(), &[silent()], 5_000, &[call]), Plan::Serve);
+
+    let with_standby = || OwnData { standbys: vec![LEARNER], ..own() };
+    assert_eq!(attempt(with_standby(), &[silent(), leaderless(LEARNER)], 5_000, &[]), Plan::Force);
+    assert_eq!(attempt(with_standby(), &[silent(), silent()], 5_000, &[]), Plan::Serve);
+
+    assert!(ForceFlag::Spent.is_ignored(None) && ForceFlag::Used.after_rebuild().is_ignored(Some(PARTNER)));
 }
 
 #[test]

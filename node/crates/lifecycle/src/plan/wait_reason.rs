@@ -139,6 +139,8 @@ pub enum WaitReason {
     },
     /// `--force-new-cluster` was refused at an earlier start.
     ForceWasRefused,
+    /// The member has ignored a `--force-new-cluster` that had acted before, and finds no quorum.
+    ForceIgnored,
     /// The cluster has failed over from this member to the one at this URL.
     FormerVoter {
         url: String,
@@ -156,6 +158,7 @@ impl WaitReason {
             | Self::Fork { .. }
             | Self::DroppedQuorum { .. }
             | Self::RivalQuorum { .. } => "this member's data differs from that of its peers",
+            Self::ForceIgnored => "the member has no quorum, and has ignored --force-new-cluster",
             _ => "the member waits",
         }
     }
@@ -299,6 +302,9 @@ impl WaitReason {
                  refused. Nothing was changed"
                     .to_owned()
             }
+            Self::ForceIgnored => {
+                "--force-new-cluster was applied at an earlier start, so this start has dropped no member".to_owned()
+            }
             Self::FormerVoter { url } => format!(
                 "the cluster has failed over to its standby at {url}. This member was a voter before, and no former \
                  voter joins by itself"
@@ -432,6 +438,10 @@ impl WaitReason {
             Self::QuorumServes { .. } | Self::VoterCalls { .. } | Self::ForceWasRefused => format!(
                 "start this member without --force-new-cluster. To force it anyway, make sure that the other members \
                  are stopped or lost, run `{allow_force}`, and start it with the flag again"
+            ),
+            Self::ForceIgnored => format!(
+                "start the other members. If they are lost, stop this member, run `{allow_force}`, and start it with \
+                 --force-new-cluster again"
             ),
             Self::ProbingQuorum { .. } => "wait: the start continues by itself".to_owned(),
             Self::FormerVoter { .. } => format!(

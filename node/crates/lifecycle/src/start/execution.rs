@@ -8,7 +8,7 @@ use kuorum_base::{info, warn};
 use kuorum_member::flags;
 use kuorum_member::member_state::Phase;
 
-use super::forced::ForceRefused;
+use super::forced::{ForceRefused, warn_of_ignored_flag};
 use super::inspection::{Inspection, Opened};
 use super::{DISK_RETRY_DELAY, Start, Step, waiting_phase};
 use crate::dir::{Marker, MemberDir};
@@ -39,6 +39,11 @@ impl Start<'_> {
         // This member may be forced later. Its revision bump must then pass the revisions that the others have reached.
         if matches!(plan, Plan::RecordDrop | Plan::Wait(WaitReason::Dropped) | Plan::RefuseForce(_)) {
             MemberDir::of(config).raise_high_water(high_water_of(peers));
+        }
+
+        // Only a spent flag lets a member with --force-new-cluster serve as it is.
+        if plan == Plan::Serve && config.cluster.force_new {
+            warn_of_ignored_flag(&MemberDir::of(config));
         }
 
         match plan {

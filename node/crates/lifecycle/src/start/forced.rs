@@ -28,6 +28,15 @@ impl fmt::Display for ForceRefused {
 
 impl std::error::Error for ForceRefused {}
 
+/// Logs that this start ignores a `--force-new-cluster` that has acted before.
+pub(super) fn warn_of_ignored_flag(dir: &MemberDir) {
+    warn!(
+        "--force-new-cluster is ignored, since it was applied at an earlier start: remove the flag. To force this \
+         member again, stop it, and delete this file",
+        file = dir.force_flag_file()
+    );
+}
+
 impl Start<'_> {
     /// Returns what the planner needs for `--force-new-cluster`: the flag's record, the member's role, and the voters
     /// that have dialled this process.
@@ -47,7 +56,8 @@ impl Start<'_> {
         }
 
         let listened_ms = self.probing_since.map_or(0, |since| since.elapsed_ms());
-        ForceAttempt { flag: inspection.force_flag, role: inspection.forced_role, listened_ms, callers }
+        let Inspection { force_flag: flag, forced_role: role, partner, .. } = *inspection;
+        ForceAttempt { flag, role, partner, listened_ms, callers }
     }
 
     /// Drops all other members, bumps the revision if the flags ask for that, and ends the start. If an earlier start
@@ -66,8 +76,12 @@ impl Start<'_> {
             return self.serve(Opened { location, data });
         }
 
-        let forced_start = Force { own, role: inspection.forced_role, known, bump_revision };
+        let flag = inspection.force_flag;
+        let forced_start = Force { own, role: inspection.forced_role, flag, known, bump_revision };
         let data = force::run(&location.config, data, &forced_start)?;
+        if flag == ForceFlag::Spent {
+            self.parts.state.update(|state| state.has_leftover_force = false);
+        }
         if self.parts.options.has_automatic_bump {
             data.dir.record_notification()?;
         }

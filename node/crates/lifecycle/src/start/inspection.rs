@@ -9,9 +9,10 @@ use kuorum_base::{logging, warn};
 use kuorum_config::{Config, Url};
 use kuorum_member::flags;
 use kuorum_member::member_state::DataSummary;
-use kuorum_state::cluster::Member;
+use kuorum_state::cluster::{Member, MemberId};
 use parking_lot::Mutex;
 
+use super::forced::warn_of_ignored_flag;
 use super::{StartParts, role};
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
 use crate::dropped::Dropped;
@@ -45,6 +46,8 @@ pub(super) struct Inspection {
     pub(super) standbys: Vec<Member>,
     pub(super) force_flag: ForceFlag,
     pub(super) forced_role: ForcedRole,
+    /// The other one of two voters. It is looked for only if the data is intact, and the flag is spent.
+    pub(super) partner: Option<MemberId>,
     /// Whether the flags have been found to describe a valid cluster.
     pub(super) are_flags_checked: bool,
     /// Whether the directory must be inspected again, even if no file has changed.
@@ -68,6 +71,7 @@ impl Inspection {
             standbys: Vec::new(),
             force_flag: ForceFlag::New,
             forced_role: ForcedRole::Alone,
+            partner: None,
             are_flags_checked: matches!(earlier, Some(Directory::Empty { .. })),
             is_outdated: false,
             listing: None,
@@ -80,7 +84,25 @@ impl Inspection {
         if inspection.opened.is_none() {
             inspection.close();
         }
+        inspection.reconsider_force_flag();
         Ok(inspection)
+    }
+
+    /// Lets a spent `--force-new-cluster` count for this start after all, if the member is one of two voters. Warns if
+    /// the flag stays ignored.
+    fn reconsider_force_flag(&mut self) {
+        if !matches!(self.force_flag, ForceFlag::Spent | ForceFlag::Void) {
+            return;
+        }
+        if let (Directory::Intact(_) | Directory::Moved(_), Some(opened)) = (&self.directory, &self.opened) {
+            self.partner = role::partner(&opened.data);
+        }
+
+        if self.force_flag.is_ignored(self.partner) {
+            warn_of_ignored_flag(&MemberDir::of(&self.config));
+        } else {
+            self.config.cluster.force_new = true;
+        }
     }
 
     /// Releases the data and its locks, and lists the files, so that a later change of them is noticed.
@@ -244,19 +266,14 @@ impl Inspection {
     }
 
     /// Reads what became of `--force-new-cluster` in earlier starts, and returns whether the flag counts for this one.
-    /// It does not count if it is spent. A start without the flag deletes the record.
+    /// A spent one does not count while the data is opened. A start without the flag deletes the record.
     fn read_force_flag(&mut self, dir: &MemberDir) -> Result<bool> {
         if !self.config.cluster.force_new {
             dir.set_force_flag(ForceFlag::New)?;
         }
 
         self.force_flag = dir.force_flag()?;
-        if self.force_flag == ForceFlag::Spent {
-            warn!(
-                "--force-new-cluster is ignored, since it was applied at an earlier start: remove the flag. To force \
-                 this member again, stop it, and delete this file",
-                file = dir.force_flag_file()
-            );
+        if self.force_flag.is_ignored(None) {
             self.config.cluster.force_new = false;
         }
         Ok(self.config.cluster.force_new)

@@ -3,8 +3,9 @@
 use anyhow::Result;
 use kuorum_config::{Config, Options, Url};
 use kuorum_member::flags::{is_same_address, url_texts};
-use kuorum_state::cluster::{Member, MemberId, Members};
+use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::Command;
+use kuorum_wal::EntryKind;
 
 use crate::dir::Marker;
 use crate::dropped::Dropped;
@@ -50,6 +51,37 @@ fn is_copy(config: &Config, own: &Member) -> bool {
         }
     }
     true
+}
+
+/// Returns the other voter, if the member with this data is one of exactly two, and no forced start has dropped it.
+pub(super) fn partner(data: &DataDir) -> Option<MemberId> {
+    let own = data.identity.member_id;
+    if data.dir.has(Marker::Dropped) {
+        return None;
+    }
+
+    let members = Members::with_removed(data.members.list(), data.members.removed());
+    for entry in &data.recovered.entries {
+        if entry.index <= data.applied.index || entry.kind == EntryKind::Normal {
+            continue;
+        }
+        let Ok(change) = MemberChange::decode(&entry.data) else { continue };
+
+        // Until a removal has committed, the other voters may be a quorum without this member.
+        let is_open_removal =
+            matches!(change, MemberChange::Remove(_)) && entry.index > data.recovered.hard_state.commit;
+        if !is_open_removal {
+            // An error is ignored, since applying the entry would refuse the same change.
+            members.change(&change).ok();
+        }
+    }
+
+    let voters = members.list().into_iter().filter(|member| !member.is_learner);
+    match voters.map(|voter| voter.id).collect::<Vec<_>>()[..] {
+        [one, other] if one == own => Some(other),
+        [one, other] if other == own => Some(one),
+        _ => None,
+    }
 }
 
 /// Returns the members in the store, with the membership changes that only the WAL has.

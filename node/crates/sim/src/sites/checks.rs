@@ -3,7 +3,7 @@
 use kuorum_lifecycle::plan::ForcedRole;
 
 use super::machine::{POLL_MS, Stage};
-use super::{Log, STEP_MS, Sites};
+use super::{Log, STEP_MS, Sites, voters};
 use crate::checker::Violation;
 
 /// A side that was replaced may write for this long after the link has returned. A change of its direction may cost
@@ -85,6 +85,28 @@ impl Sites {
     pub(super) fn check_no_quorum_was_missed(&self, number: usize) -> Result<(), Violation> {
         if self.machines[number].beside_quorum_ms > 2 * STEP_MS {
             return Err(format!("machine {number} is forced beside a quorum that it is linked to"));
+        }
+        Ok(())
+    }
+
+    /// A flag that was left behind drops only the other one of two voters, loses no write, and undoes no failover.
+    pub(super) fn check_may_repeat(&self, number: usize) -> Result<(), Violation> {
+        let data = self.data(number);
+        let log = &self.logs[data.log];
+        if voters(&log.seats) != 2 || data.revision < log.revision {
+            return Err(format!("machine {number} is forced again, and may lack acknowledged writes"));
+        }
+
+        for seat in log.seats.iter().filter(|seat| seat.id != data.id) {
+            let Some(other) = self.machines[seat.machine].data.as_ref().filter(|other| other.id == seat.id) else {
+                continue;
+            };
+            if seat.is_standby && other.log != data.log {
+                return Err(format!("machine {number} is forced again after a failover"));
+            }
+            if !seat.is_standby && self.serving(seat.machine).is_some() && self.can_dial(number, seat.machine) {
+                return Err(format!("machine {number} is forced again, although the other voter runs"));
+            }
         }
         Ok(())
     }

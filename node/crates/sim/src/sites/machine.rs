@@ -76,6 +76,13 @@ impl Data {
         if self.seats.len() > 1 { ForcedRole::Member } else { ForcedRole::Alone }
     }
 
+    /// The other one of two voters.
+    fn partner(&self) -> Option<MemberId> {
+        let is_one_of_two = voters(&self.seats) == 2 && self.role() == ForcedRole::Member && self.dropped.is_none();
+        let other = self.seats.iter().find(|seat| !seat.is_standby && seat.id != self.id);
+        other.filter(|_| is_one_of_two).map(|seat| seat.id)
+    }
+
     pub(super) fn is_excluded(&self) -> bool {
         self.dropped == Some(Dropped::Excluded)
     }
@@ -154,10 +161,11 @@ impl Sites {
             Some(data) if data.is_excluded() => Directory::Dropped(data.own()),
             Some(data) => Directory::Intact(data.own()),
         };
+        let partner = machine.data.as_ref().and_then(Data::partner);
         let flags = Flags {
             auto_join: true,
             rebuild_if_damaged: false,
-            force_new: machine.has_force_flags && machine.force_flag != ForceFlag::Spent,
+            force_new: machine.has_force_flags && !machine.force_flag.is_ignored(partner),
             joins_existing: true,
             restores: false,
             restores_backups: false,
@@ -173,6 +181,7 @@ impl Sites {
         let force = ForceAttempt {
             flag: machine.force_flag,
             role: machine.data.as_ref().map(Data::role).unwrap_or_default(),
+            partner,
             listened_ms: self.now_ms - machine.start_ms,
             callers: machine.calls.iter().filter_map(caller).collect(),
         };
@@ -250,7 +259,7 @@ impl Sites {
             data.history.removed.push(seat.id);
             data.failed_over_from.extend((role == ForcedRole::Standby).then_some(seat.machine));
         }
-        data.history.last_force = role.forced_start(&own, machine.high_water, self.now_ms);
+        data.history.last_force = role.forced_start(machine.force_flag, &own, machine.high_water, self.now_ms);
         data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
         data.revision += bump.revisions().cast_signed();
         data.dropped = None;
@@ -258,6 +267,12 @@ impl Sites {
         let mut log = Log::new(data.seats.clone(), data.history.clone(), data.revision);
         log.is_ordered = machine.is_ordered || role == ForcedRole::Alone;
         log.replaces = self.replaced_by(number);
+        if machine.force_flag == ForceFlag::Spent {
+            self.check_may_repeat(number)?;
+            // It continues the forced start before it.
+            let earlier = &self.logs[data.log];
+            (log.is_ordered, log.replaces) = (earlier.is_ordered, earlier.replaces.clone());
+        }
         log.known_logs = &machine.known_logs | &self.backed_up_logs();
         log.known_logs.insert(data.log);
         data.log = self.logs.len();

@@ -93,7 +93,7 @@ impl Sites {
         }
         self.note(format_args!("the operator rebuilds machine {number}"));
         if self.machines[number].has_force_flags {
-            self.machines[number].force_flag = ForceFlag::Spent;
+            self.machines[number].force_flag = ForceFlag::Void;
         }
         self.join(number, log);
     }
@@ -125,7 +125,7 @@ impl Sites {
         }
         let machine = &mut self.machines[number];
         machine.data = Some(data);
-        machine.force_flag = machine.force_flag.spent();
+        machine.force_flag = machine.force_flag.after_rebuild();
         self.stop(number, RESTART_MS);
     }
 }

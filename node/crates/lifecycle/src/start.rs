@@ -146,8 +146,10 @@ impl Start<'_> {
 
         loop {
             let inspection = self.inspect()?;
-            // Members with --auto-join poll each other, so one without usable data must answer from the first step on.
-            let is_polled_by_peers = self.parts.options.auto_join && inspection.opened.is_none();
+            // Members that join or restore by themselves poll each other, so one without usable data must answer from
+            // the first step on.
+            let polls_peers = self.parts.options.auto_join || self.parts.config.restore.is_some();
+            let is_polled_by_peers = polls_peers && inspection.opened.is_none();
             self.inspection = Some(inspection);
 
             let mut step = if is_polled_by_peers { Step::Waited } else { self.step()? };

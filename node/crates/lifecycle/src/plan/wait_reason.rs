@@ -38,6 +38,12 @@ pub enum WaitReason {
     OwnBackups(FoundBackups),
     /// The restore in the flags was done before, and the restored cluster has newer backups.
     StaleRestore(FoundBackups),
+    /// `--backup-to` has later writes than `--restore-from`. `revision` is the newest revision of that source, or
+    /// `None` if the source is a snapshot.
+    OlderSource {
+        found: FoundBackups,
+        revision: Option<i64>,
+    },
     /// This member has no data, and the cluster of the member at this URL lists it.
     ListedElsewhere {
         url: String,
@@ -178,7 +184,7 @@ impl WaitReason {
     /// without data can't know whether its cluster has authentication, so only its log says where the backups are.
     pub(crate) fn without_backup_target(&self) -> Self {
         let mut public = self.clone();
-        if let Self::OwnBackups(found) | Self::StaleRestore(found) = &mut public {
+        if let Self::OwnBackups(found) | Self::StaleRestore(found) | Self::OlderSource { found, .. } = &mut public {
             found.place = "its backup target".to_owned();
         }
         if let Self::UnreadableBackups { reason } = &mut public {
@@ -207,6 +213,9 @@ impl WaitReason {
             Self::StaleRestore(FoundBackups { place, newest }) => format!(
                 "{dir} has no data, and --restore-from would bring back an old state. This restore was already done, \
                  and the cluster has newer backups: {place} has {newest}"
+            ),
+            Self::OlderSource { found: FoundBackups { place, newest }, .. } => format!(
+                "nothing was restored, because --backup-to has later writes than --restore-from: {place} has {newest}"
             ),
             Self::ListedElsewhere { url, others, .. } => format!(
                 "{dir} has no data, but the member at {url} lists this member in cluster {others}. A bootstrap here \
@@ -344,6 +353,16 @@ impl WaitReason {
                  --restore-revision and any earlier --restore-cluster, and point --restore-from at those backups. To \
                  restore the old state again, give all members a new --initial-cluster-token"
                     .to_owned()
+            }
+            Self::OlderSource { revision, .. } => {
+                let accept = match revision {
+                    Some(revision) => format!("add --restore-revision={revision}"),
+                    None => "give all members a new --initial-cluster-token".to_owned(),
+                };
+                format!(
+                    "to restore those writes too, give --restore-from the value of --backup-to. To give them up and \
+                     restore the older state, {accept}"
+                )
             }
             Self::ListedElsewhere { .. } => format!(
                 "if the data volume is not mounted, mount it. If it is lost, stop this member, and run {REBUILD}. If \

@@ -54,9 +54,11 @@ export function Backups({ params, identity }) {
 /** @param {{ listing: Listing, backups: Backup[], params: import('../route.js').Params }} props */
 function RestorePoints({ listing, backups, params }) {
   const [rows, setRows] = useState(PAGE_ROWS);
-  const [byId, broken] = [new Map(backups.map((backup) => [backup.id, backup])), new Set(listing.unrestorable)];
+  const broken = new Set(listing.unrestorable);
   const restorable = backups.filter((backup) => !broken.has(backup.id)).sort((a, b) => number(a.taken_ms) - number(b.taken_ms));
-  const gaps = (listing.gaps ?? []).map(({ before, after }) => [before, after].map((id) => number(byId.get(id)?.taken_ms)));
+  // A gap may begin at a tail segment, which is not listed. Each ID begins with its time.
+  const timeIn = (/** @type {string} */ id) => Date.parse(id.replace(/^(....)(..)(..)T(..)(..)(..)(...)Z.*/, '$1-$2-$3T$4:$5:$6.$7Z'));
+  const gaps = (listing.gaps ?? []).map(({ before, after }) => [timeIn(before), timeIn(after)]);
   const row = (/** @type {Backup} */ { id, base, revision, taken_ms, bytes, verified }) => [
     broken.has(id) ? time(taken_ms) : html`<a href=${href('backups', { revision })}>${time(taken_ms)}</a>`,
     base ? 'incremental' : 'full',

@@ -44,10 +44,10 @@ pub(super) enum BackupCommand {
         #[command(flatten)]
         member: ClusterFlags,
     },
-    /// Confirm that this new cluster replaces the earlier cluster whose backups are in the same target.
+    /// Confirm that this cluster is the one to restore, although its target also has the backups of another cluster.
     ///
-    /// Takes a full backup that records this. `kuorum status` then stops reporting the earlier history, and a restore
-    /// chooses the new cluster by default. No backup is deleted. With authentication on, this needs root.
+    /// Takes a full backup that records this. `kuorum status` then stops reporting the other backups, and a restore
+    /// chooses this cluster by default. No backup is deleted. With authentication on, this needs root.
     AcceptHistory {
         #[command(flatten)]
         output: OutputFlag,

@@ -2,17 +2,19 @@
 //! that `--initial-policies` enforce, and in the place that its flags name.
 
 use std::cell::Cell;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use kuorum_backup::{
-    BackupSurvey, InitialMembers, ListedObject, OwnBackups, PluginTarget, Target as _, TargetError, Wanted,
+    BackupSurvey, InitialMembers, ListedObject, OwnBackups, PlannedRestore, PluginTarget, Target as _, TargetError,
+    Wanted,
 };
 use kuorum_base::clock::date;
 use kuorum_base::warn;
 use kuorum_config::Config;
+use kuorum_config::place::Place;
 use kuorum_lifecycle::plan::{Backups, FoundBackups};
-use kuorum_lifecycle::restore::Restored;
 use kuorum_plugin_host::PreparedPlugin;
 use kuorum_policy_file::initial::InitialPolicies;
 use kuorum_policy_file::policies::{PreflightHost, WantedPlugin};
@@ -42,29 +44,43 @@ impl<'a> BootstrapSurvey<'a> {
         Self { config, settings, plugin, of_policies: Cell::default(), of_url: Cell::default() }
     }
 
-    /// Surveys the plugin, and the place of the flags if that has nothing. Blocks. `restored` is the result of a
-    /// restore.
-    pub(super) fn run(&self, restored: Option<Restored>) -> Backups {
+    /// Looks for backups that a new cluster would lack. Blocks. `planned` is the state that the cluster would be
+    /// restored to, or `None` if it would be empty.
+    pub(super) fn run(&self, planned: Option<PlannedRestore>) -> Backups {
         let initial_members = InitialMembers::of(&self.config.cluster);
-        let wanted = match restored {
-            None => Wanted::OfInitialMembers(&initial_members),
-            Some(Restored { cluster, revision, snapshot_revision }) => {
-                Wanted::AfterRestore { initial_members: &initial_members, cluster, revision, snapshot_revision }
-            }
-        };
+        let Some(planned) = planned else { return self.survey_all(Wanted::OfInitialMembers(&initial_members)) };
+
+        let found = self.survey_all(Wanted::AfterRestore(&initial_members, planned));
+        if matches!(found, Backups::AheadOfRestore(_)) || self.restores_from_own_target() {
+            return found;
+        }
+        self.survey_own_target(Wanted::BeyondSource(&initial_members, planned)).unwrap_or(found)
+    }
+
+    /// Surveys the plugin, and the place of the flags if that has nothing.
+    fn survey_all(&self, wanted: Wanted<'_>) -> Backups {
         let in_plugin = self.plugin.and_then(|plugin| {
             let found = self.survey_plugin(&self.of_policies, |host| prepare(host, plugin), wanted);
             describe(&format!("the plugin {}", plugin.content.name), wanted, found)
         });
-        let at_url = || {
-            let (url, target) = self.settings.own_target.as_ref()?;
-            describe(url, wanted, self.survey_plugin(&self.of_url, |host| host.prepare_url(target), wanted))
-        };
-        let in_dir = || {
-            let dir = self.config.backup.dir.as_ref()?;
-            describe(&format!("the directory {}", dir.display()), wanted, kuorum_backup::survey_dir(dir, wanted))
-        };
-        in_plugin.or_else(at_url).or_else(in_dir).unwrap_or(Backups::None)
+        in_plugin.or_else(|| self.survey_own_target(wanted)).unwrap_or(Backups::None)
+    }
+
+    /// Surveys the place of `--backup-to`. Returns `None` if there is none, or if it has none of the wanted backups.
+    fn survey_own_target(&self, wanted: Wanted<'_>) -> Option<Backups> {
+        if let Some((url, target)) = &self.settings.own_target {
+            return describe(url, wanted, self.survey_plugin(&self.of_url, |host| host.prepare_url(target), wanted));
+        }
+        let dir = self.config.backup.dir.as_ref()?;
+        describe(&format!("the directory {}", dir.display()), wanted, kuorum_backup::survey_dir(dir, wanted))
+    }
+
+    /// Returns true if `--restore-from` names the place of `--backup-to`. Later writes there have arrived during the
+    /// restore.
+    fn restores_from_own_target(&self) -> bool {
+        let Some(from) = &self.config.restore else { return false };
+        let own_url = self.settings.own_target.as_ref().map(|(url, _)| Path::new(url));
+        own_url.or(self.config.backup.dir.as_deref()).is_some_and(|own| is_same_place(own, &from.file))
     }
 
     /// The highest revision of any cluster in these places. Blocks.
@@ -134,6 +150,19 @@ impl<'a> BootstrapSurvey<'a> {
     }
 }
 
+/// Returns true if two flags name the same directory or the same URL.
+fn is_same_place(one: &Path, other: &Path) -> bool {
+    match (Place::parse(one), Place::parse(other)) {
+        (Ok(Place::Url(one)), Ok(Place::Url(other))) => {
+            one.service == other.service && one.parameters.get("endpoint") == other.parameters.get("endpoint")
+        }
+        (Ok(Place::Directory(one)), Ok(Place::Directory(other))) => {
+            one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+        }
+        _ => false,
+    }
+}
+
 fn prepare(host: &mut PreflightHost, plugin: &WantedPlugin) -> Result<PreparedPlugin> {
     host.prepare(plugin)?.map_err(|error| anyhow!("{error}"))
 }
@@ -154,8 +183,10 @@ fn describe(place: &str, wanted: Wanted<'_>, found: BackupSurvey) -> Option<Back
     };
     match (found, wanted) {
         (BackupSurvey::Own(own, label), Wanted::OfInitialMembers(_)) => Some(Backups::Own(summary(own, label))),
-        (BackupSurvey::Own(own, label), Wanted::AfterRestore { .. }) => {
-            Some(Backups::AheadOfRestore(summary(own, label)))
+        (BackupSurvey::Own(own, label), Wanted::AfterRestore(..)) => Some(Backups::AheadOfRestore(summary(own, label))),
+        (BackupSurvey::Own(own, label), Wanted::BeyondSource(_, PlannedRestore { parent, .. })) => {
+            let revision = parent.branch.map(|_| parent.revision);
+            Some(Backups::AheadOfSource { found: summary(own, label), revision })
         }
         (BackupSurvey::Unreadable(reason), _) => Some(Backups::Unreadable(format!("{place}: {reason}"))),
         (BackupSurvey::Nothing, _) => None,

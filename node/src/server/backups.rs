@@ -24,6 +24,8 @@ pub(super) fn start(
         schedule: schedule(&config.backup),
         tail_interval_ms: options.backup_tail_interval.map(millis),
         restored_from: MemberDir::of(config).restored_from(cluster_id),
+        founding: handles.founding,
+        known_directories: handles.links.membership.history().directories.iter().map(|known| known.random).collect(),
         has_restore_flag: config.restore.is_some(),
         initial_members: InitialMembers::of(&config.cluster),
         wal_end: handles.wal_end,

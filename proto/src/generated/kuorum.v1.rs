@@ -112,7 +112,7 @@ pub struct BackupCluster {
     /// The value of --restore-cluster that selects them.
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The id of their branch.
+    /// The history ID, which selects them too.
     #[prost(uint64, tag = "2")]
     pub history: u64,
     /// Some may be missing, or be cut short. Empty if an older build has taken the backups.
@@ -152,6 +152,9 @@ pub struct BackupParent {
     pub id: u64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
+    /// The history ID of that cluster. 0 for a snapshot, and from older builds.
+    #[prost(uint64, tag = "3")]
+    pub history: u64,
 }
 impl ::prost::Name for BackupParent {
     const NAME: &'static str = "BackupParent";
@@ -215,7 +218,7 @@ impl ::prost::Name for BackupTail {
         "/kuorum.v1.BackupTail".into()
     }
 }
-/// The ids of the last backup before a gap, and of the full backup after it.
+/// The ids of the last backup or tail segment before a gap, and of the full backup after it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupGap {
     #[prost(string, tag = "1")]
@@ -302,6 +305,9 @@ pub struct BackupCatalog {
     /// The one that was changed last comes last.
     #[prost(message, repeated, tag = "2")]
     pub targets: ::prost::alloc::vec::Vec<TargetCatalog>,
+    /// From feature level 12 on.
+    #[prost(message, optional, tag = "3")]
+    pub history: ::core::option::Option<HistoryRecord>,
 }
 impl ::prost::Name for BackupCatalog {
     const NAME: &'static str = "BackupCatalog";
@@ -311,6 +317,62 @@ impl ::prost::Name for BackupCatalog {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupCatalog".into()
+    }
+}
+/// The identity of a cluster's history. Each backup has the ID of the history that it belongs to.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryRecord {
+    /// Random. A bootstrap, a restore, a forced start and a rollback of the data each draw a new one.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The IDs that the cluster had before its forced starts and rollbacks, the newest first.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub earlier_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Whether the ID is that of backups from before feature level 12, which the cluster continues.
+    #[prost(bool, tag = "3")]
+    pub is_adopted: bool,
+    #[prost(enumeration = "ClusterBeginning", tag = "4")]
+    pub beginning: i32,
+    /// Absent unless the cluster began with a restore.
+    #[prost(message, optional, tag = "5")]
+    pub restored: ::core::option::Option<RestoredState>,
+}
+impl ::prost::Name for HistoryRecord {
+    const NAME: &'static str = "HistoryRecord";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.HistoryRecord".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.HistoryRecord".into()
+    }
+}
+/// The state that a restore has brought back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoredState {
+    /// The history ID of the backups. Absent for a snapshot.
+    #[prost(fixed64, optional, tag = "1")]
+    pub history: ::core::option::Option<u64>,
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// The number of revisions that were skipped after it.
+    #[prost(uint64, tag = "3")]
+    pub bump: u64,
+    /// Whether the operator asked for the newest state of the backups, and not for a revision or a time.
+    #[prost(bool, tag = "4")]
+    pub was_newest_wanted: bool,
+    /// The Unix time at which the restored cluster began to serve.
+    #[prost(uint64, tag = "5")]
+    pub served_ms: u64,
+}
+impl ::prost::Name for RestoredState {
+    const NAME: &'static str = "RestoredState";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.RestoredState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.RestoredState".into()
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -365,13 +427,16 @@ impl ::prost::Name for CatalogChain {
         "/kuorum.v1.CatalogChain".into()
     }
 }
-/// Replaces one target's catalog; in the header of its entry. From feature level 4 on.
+/// Replaces one target's catalog, or the history record; in the header of its entry. From feature level 4 on.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupCatalogCommand {
     #[prost(uint64, tag = "1")]
     pub expected_version: u64,
     #[prost(message, optional, tag = "2")]
     pub target: ::core::option::Option<TargetCatalog>,
+    /// From feature level 12 on.
+    #[prost(message, optional, tag = "3")]
+    pub history: ::core::option::Option<HistoryRecord>,
 }
 impl ::prost::Name for BackupCatalogCommand {
     const NAME: &'static str = "BackupCatalogCommand";
@@ -381,6 +446,40 @@ impl ::prost::Name for BackupCatalogCommand {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupCatalogCommand".into()
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ClusterBeginning {
+    /// An older release has made the cluster.
+    Unknown = 0,
+    Bootstrap = 1,
+    Restore = 2,
+    /// It has taken over from etcd.
+    Takeover = 3,
+}
+impl ClusterBeginning {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unknown => "CLUSTER_BEGINNING_UNKNOWN",
+            Self::Bootstrap => "CLUSTER_BEGINNING_BOOTSTRAP",
+            Self::Restore => "CLUSTER_BEGINNING_RESTORE",
+            Self::Takeover => "CLUSTER_BEGINNING_TAKEOVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CLUSTER_BEGINNING_UNKNOWN" => Some(Self::Unknown),
+            "CLUSTER_BEGINNING_BOOTSTRAP" => Some(Self::Bootstrap),
+            "CLUSTER_BEGINNING_RESTORE" => Some(Self::Restore),
+            "CLUSTER_BEGINNING_TAKEOVER" => Some(Self::Takeover),
+            _ => None,
+        }
     }
 }
 /// Generated client implementations.
@@ -1616,6 +1715,9 @@ pub struct Plugin {
     /// The states as the previous revision has left them. A rollback brings them back.
     #[prost(message, repeated, tag = "11")]
     pub previous_states: ::prost::alloc::vec::Vec<StoredPluginState>,
+    /// Set by a restore that has switched the plugin off. Any change of its mode clears it.
+    #[prost(message, optional, tag = "12")]
+    pub switched_off: ::core::option::Option<SwitchedOff>,
 }
 impl ::prost::Name for Plugin {
     const NAME: &'static str = "Plugin";
@@ -1625,6 +1727,29 @@ impl ::prost::Name for Plugin {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.Plugin".into()
+    }
+}
+/// The revision of a plugin that a restore has switched off.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SwitchedOff {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The mode that it had.
+    #[prost(enumeration = "PluginMode", tag = "3")]
+    pub mode: i32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SwitchedOff {
+    const NAME: &'static str = "SwitchedOff";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.SwitchedOff".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.SwitchedOff".into()
     }
 }
 /// The value that a periodic plugin keeps between its calls, and the work of the plan that it came with. The plugin takes that
@@ -6740,6 +6865,12 @@ pub struct ClusterStatusResponse {
     /// The Unix time at which a member last read the newest chain of backups, and found it intact. Absent if none has.
     #[prost(uint64, optional, tag = "14")]
     pub backups_read_ms: ::core::option::Option<u64>,
+    /// Absent below feature level 12.
+    #[prost(message, optional, tag = "15")]
+    pub history: ::core::option::Option<HistoryRecord>,
+    /// The plugins that a restore has switched off, and whose mode no operator has set since.
+    #[prost(message, repeated, tag = "16")]
+    pub switched_off: ::prost::alloc::vec::Vec<SwitchedOff>,
 }
 impl ::prost::Name for ClusterStatusResponse {
     const NAME: &'static str = "ClusterStatusResponse";
@@ -7180,8 +7311,8 @@ pub struct BackupReport {
     /// The ids of the backups that the member has read back and found corrupt.
     #[prost(string, repeated, tag = "14")]
     pub corrupt: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The value of --restore-cluster that selects this cluster, if a restore would not choose it unasked because another
-    /// cluster has written to the target at the same time.
+    /// The history ID of this cluster, if a restore would not choose it unasked because another cluster has written to the
+    /// target at the same time.
     #[prost(fixed64, optional, tag = "15")]
     pub shared_as: ::core::option::Option<u64>,
     /// Says why the member's recipients may not open the newest chain. Empty if they do.
@@ -7260,6 +7391,9 @@ pub struct EarlierHistory {
     pub history: u64,
     #[prost(message, optional, tag = "4")]
     pub target: ::core::option::Option<BackupTarget>,
+    /// Whether the cluster's history record proves that these backups are not its own. If not, that is only inferred.
+    #[prost(bool, tag = "5")]
+    pub is_proven: bool,
 }
 impl ::prost::Name for EarlierHistory {
     const NAME: &'static str = "EarlierHistory";

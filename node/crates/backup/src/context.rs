@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use kuorum_config::age::Recipient;
+use kuorum_member::history::lower_half;
+use kuorum_proto::kuorum::v1::HistoryRecord;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::{ClusterId, MemberId};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
@@ -10,7 +12,7 @@ use kuorum_wal::Index;
 use parking_lot::Mutex;
 
 use crate::environment::Environment;
-use crate::history::origin::lower_half;
+use crate::history::record::Founding;
 use crate::spool::Spool;
 use crate::status::BackupHandle;
 use crate::survey::InitialMembers;
@@ -26,6 +28,10 @@ pub struct BackupSettings {
     pub tail_interval_ms: Option<u64>,
     /// `None` unless this member has restored the cluster itself.
     pub restored_from: Option<Parent>,
+    /// `None` unless a build with history records has made this member as an initial member.
+    pub founding: Option<Founding>,
+    /// The ids of the data directories that the cluster is known to have had when this member started.
+    pub known_directories: Vec<u64>,
     /// True if `--restore-from` is set.
     pub has_restore_flag: bool,
     /// The initial members that this member's flags name.
@@ -77,5 +83,17 @@ impl Context {
     /// Returns the ids of the members' data directories in the short form that a backup's origin stores.
     pub(crate) fn members(&self) -> Vec<u32> {
         self.data_dirs().into_iter().map(lower_half).collect()
+    }
+
+    /// Returns the same for the present members, and for all former ones that this member knows of.
+    pub(crate) fn known_directories(&self) -> Vec<u32> {
+        let mut directories = self.members();
+        directories.extend(self.settings.known_directories.iter().copied().map(lower_half));
+        directories
+    }
+
+    /// Returns the cluster's history record as of the last applied entry. `None` until it has one.
+    pub(crate) fn history(&self) -> Option<HistoryRecord> {
+        self.env.catalog()?.history.clone()
     }
 }

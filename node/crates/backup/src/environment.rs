@@ -46,6 +46,8 @@ pub trait Environment: Send + Sync {
     fn policy_epoch(&self) -> u64;
     /// Returns the replicated catalog of backups. `None` below the feature level at which it is replicated.
     fn catalog(&self) -> Option<Arc<BackupCatalog>>;
+    /// Returns false below the feature level at which the catalog has a history record.
+    fn may_record_history(&self) -> bool;
     /// Proposes a change of the catalog, and waits until it is applied.
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal>;
 

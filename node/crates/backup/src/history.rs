@@ -7,6 +7,7 @@
 //! - A *history* is all data that goes back to one bootstrap. A restore bootstraps a cluster too.
 //! - A history *forks* when a data directory is rolled back or copied, and with `--force-new-cluster`.
 //! - A *branch* is one side of a fork, and has one Raft log. A history that has not forked has one branch.
+//!   Users see the id of a branch as its *history ID*. A cluster keeps its own in its replicated [`record`].
 //! - The *parent* of a branch is the branch whose data it began with, by a restore or a forced start, see [`lineage`].
 //! - A *rival* of a branch is another branch that may have the real data instead.
 //! - A *rehearsal* is a cluster that was restored as a test, and that writes to the same target as the real one.
@@ -18,7 +19,8 @@
 //! 3. Two branches of a cluster id share a history if they name a common data directory, or the same
 //!    [`Bootstrap::began_ms`].
 //! 4. A history that began empty continues no other. Its backups are the newest, but the data may be in earlier ones.
-//! 5. A branch does not continue one that has written since it began. Both were alive then, as with a rehearsal.
+//! 5. A branch does not continue one that has written since it began. Both were alive then, as with a rehearsal. Only
+//!    an operator can say that it [supersedes](Bootstrap::supersedes_ms) the other.
 
 pub(crate) mod continuation;
 pub(crate) mod lineage;
@@ -26,6 +28,7 @@ pub(crate) mod listing;
 pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod origin;
+pub(crate) mod record;
 pub(crate) mod segments;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +63,8 @@ pub(crate) struct Branch {
     /// The Unix time at which its history began. Without a record of that, the date of its first backup.
     began_ms: u64,
     beginning: Option<Beginning>,
+    /// The latest [`Bootstrap::supersedes_ms`].
+    pub(crate) supersedes_ms: Option<u64>,
     /// The ids of its members' data directories, see [`BackupOrigin::members`].
     directories: BTreeSet<u32>,
     pub(crate) parent: Option<Parent>,
@@ -79,6 +84,7 @@ impl Branch {
             dates_ms: Vec::new(),
             began_ms: first.taken_ms,
             beginning: None,
+            supersedes_ms: None,
             directories: BTreeSet::new(),
             parent: None,
             names: MemberNames::default(),
@@ -104,10 +110,11 @@ impl Branch {
             self.first_revision_min = self.first_revision_min.max(parent.bumped_revision());
         }
 
-        let Some(Bootstrap { initial_member, beginning, began_ms }) = origin.bootstrap else { return };
+        let Some(Bootstrap { initial_member, beginning, began_ms, supersedes_ms }) = origin.bootstrap else { return };
         // The first recorded time replaces the date of the first backup, which only stood in for it.
         self.began_ms = if self.beginning.is_some() { self.began_ms.min(began_ms) } else { began_ms };
         self.beginning = self.beginning.max(Some(beginning));
+        self.supersedes_ms = self.supersedes_ms.max(supersedes_ms);
         self.initial_members.insert(initial_member);
     }
 
@@ -154,6 +161,16 @@ impl Branch {
         let past_dates = self.dates_ms.partition_point(|date_ms| !is_in_future(*date_ms, unix_ms));
         let last = past_dates.saturating_sub(1);
         self.dates_ms[0]..=self.dates_ms[last]
+    }
+
+    /// Returns the Unix time of the branch's last object that is not dated in the future.
+    pub(crate) fn last_ms(&self, unix_ms: u64) -> u64 {
+        *self.span_ms(unix_ms).end()
+    }
+
+    /// Returns true if an operator has chosen this branch over `other`, and `other` has written nothing since.
+    pub(crate) fn supersedes(&self, other: &Self, unix_ms: u64) -> bool {
+        self.supersedes_ms.is_some_and(|until_ms| other.last_ms(unix_ms) <= until_ms)
     }
 
     /// Returns true if no key was ever written in this branch.
@@ -225,10 +242,10 @@ impl Branches {
         self.iter().find(|branch| branch.id == id)
     }
 
-    /// Returns the history of a running cluster, which has these data directories and continues the branch `continued`.
-    pub(crate) fn history_of_cluster(&self, cluster: u64, directories: &[u32], continued: u64) -> BranchTree {
+    /// Returns the history of a running cluster, which has had these data directories and these branches.
+    pub(crate) fn history_of_cluster(&self, cluster: u64, directories: &[u32], branches: &[u64]) -> BranchTree {
         self.history_around(|branch| {
-            branch.cluster == cluster && (branch.has_any_of(directories) || branch.id == continued)
+            branch.cluster == cluster && (branch.has_any_of(directories) || branches.contains(&branch.id))
         })
     }
 
@@ -264,7 +281,7 @@ impl Branches {
 
     /// Returns the id of the branch that wrote last, or `None` if there is no branch.
     pub(crate) fn latest(&self, unix_ms: u64) -> Option<u64> {
-        let latest = self.iter().max_by_key(|branch| *branch.span_ms(unix_ms).end())?;
+        let latest = self.iter().max_by_key(|branch| branch.last_ms(unix_ms))?;
         Some(latest.id)
     }
 
@@ -285,7 +302,7 @@ impl Branches {
         }
 
         // If another branch began after this one had ended, then its dates come from a clock that was behind.
-        let ended_ms = own.began_ms.max(*own.span_ms(unix_ms).end());
+        let ended_ms = own.began_ms.max(own.last_ms(unix_ms));
         let successor = self.iter().find(|other| !other.is_empty() && other.began_ms > ended_ms)?;
         Some(Doubt::Overlap { own, other: successor })
     }
@@ -297,7 +314,8 @@ impl Branches {
         for other in self.overlapping(own, unix_ms) {
             // For a time before it began, a descendant has the same state as its ancestor.
             let is_later_descendant = at_ms < other.first_ms() && self.descends_from(other.id, id);
-            if !is_later_descendant {
+            let is_superseded = at_ms > other.last_ms(unix_ms) && own.supersedes(other, unix_ms);
+            if !is_later_descendant && !is_superseded {
                 return Some(Doubt::Overlap { own, other });
             }
         }
@@ -307,7 +325,7 @@ impl Branches {
     }
 
     /// Returns the other branches that have data, and that were alive at the same time as `own`.
-    pub(crate) fn overlapping<'a>(&'a self, own: &'a Branch, unix_ms: u64) -> impl Iterator<Item = &'a Branch> {
+    fn overlapping<'a>(&'a self, own: &'a Branch, unix_ms: u64) -> impl Iterator<Item = &'a Branch> {
         let own_ms = own.span_ms(unix_ms);
         let others = self.iter().filter(|other| other.id != own.id && !other.is_empty());
         others.filter(move |other| {
@@ -324,16 +342,20 @@ impl Branches {
             return false;
         }
 
-        let last_write_ms = *own.span_ms(unix_ms).end();
-        let silent_ms = last_write_ms + 1..unix_ms;
-        self.iter().any(|other| other.id != id && silent_ms.contains(other.span_ms(unix_ms).start()))
+        self.begun_after(own, unix_ms).next().is_some()
     }
 
-    /// Returns the value of `--restore-cluster` that selects a branch. That is the id of its cluster, or the branch's
-    /// own id if several branches have that cluster id.
-    pub(crate) fn name_of(&self, own: &Branch) -> u64 {
-        let branches_of_cluster = self.iter().filter(|other| other.cluster == own.cluster).count();
-        if branches_of_cluster > 1 { own.id } else { own.cluster }
+    /// Returns the other branches that began after `own` last wrote.
+    fn begun_after<'a>(&'a self, own: &'a Branch, unix_ms: u64) -> impl Iterator<Item = &'a Branch> {
+        let silent_ms = own.last_ms(unix_ms) + 1..unix_ms;
+        self.iter().filter(move |other| other.id != own.id && silent_ms.contains(&other.first_ms()))
+    }
+
+    /// Returns the time of the last write by any other branch that shares the target with `own`, whose cluster is still
+    /// running. Returns `None` if there is no such branch, or if `own` supersedes them all.
+    pub(crate) fn shared_until_ms(&self, own: &Branch, unix_ms: u64) -> Option<u64> {
+        let others = self.overlapping(own, unix_ms).chain(self.begun_after(own, unix_ms));
+        others.filter(|other| !own.supersedes(other, unix_ms)).map(|other| other.last_ms(unix_ms)).max()
     }
 
     /// Returns the branches that have data, and whose histories began before `history`.

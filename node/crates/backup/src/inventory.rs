@@ -12,11 +12,11 @@ use kuorum_policy::backup_id::{BackupId, BackupKind};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use self::tails::RestorableTail;
-use crate::gap::{self, BackupGap};
+use crate::gap::{self, BackupGap, ChainBreak};
 use crate::history::Branches;
 use crate::history::listing::{complete_backups, markers};
 use crate::history::moves::{self, Move};
-use crate::history::segments::{LogPoint, Segment, SegmentId};
+use crate::history::segments::{LogPoint, Segment, SegmentId, Segments};
 use crate::marker::{Marker, MarkerId, MarkerKind};
 use crate::restore_point::RestorePoint;
 use crate::target::ListedObject;
@@ -82,6 +82,8 @@ pub struct Inventory {
     restorable: Vec<ExistingBackup>,
     /// The tail segments that follow the most advanced backup of each branch.
     pub tails: Vec<RestorableTail>,
+    /// The full backups that the chains before them do not reach.
+    pub(crate) breaks: Vec<ChainBreak>,
     /// The branches whose newer backups are in another target.
     pub moves: Vec<Move>,
     pub(crate) branches: Branches,
@@ -331,11 +333,12 @@ impl Inventory {
             highest_revision: highest_revision(objects),
             markers: objects.iter().filter_map(Marker::of).map(|marker| (marker.id.to_string(), marker.base)).collect(),
             tails: tails::tails(objects, &inventory.restorable, was_completed),
+            breaks: gap::breaks(&inventory.restorable, objects, &Segments::of(objects)),
             ..inventory
         }
     }
 
-    /// Makes the inventory of the complete backups that a member knows of. It has no tails, markers or branches.
+    /// Makes the inventory of the complete backups that a member knows of. It has no tails, gaps, markers or branches.
     pub fn of_member(backups: Vec<ExistingBackup>) -> Self {
         let items = backups.into_iter().map(|backup| InventoryItem::complete(None, backup)).collect();
         Self::of_items(items, &BTreeMap::new())
@@ -354,6 +357,7 @@ impl Inventory {
             items,
             restorable,
             tails: Vec::new(),
+            breaks: Vec::new(),
             moves: Vec::new(),
             branches: Branches::default(),
             all_branches: Branches::default(),
@@ -375,15 +379,14 @@ impl Inventory {
         corrupt
     }
 
-    /// Maps the id of each branch to the value of `--cluster` that selects it. That is the id of its cluster, or the
-    /// branch's own id if several branches have that cluster id.
-    pub fn cluster_names(&self) -> BTreeMap<u64, u64> {
-        self.branches.iter().map(|branch| (branch.id, self.branches.name_of(branch))).collect()
+    /// Returns the history ID of each selected branch.
+    pub fn history_ids(&self) -> BTreeSet<u64> {
+        self.branches.iter().map(|branch| branch.id).collect()
     }
 
     /// Returns the ranges of revisions between two chains that can't be restored.
     pub fn gaps(&self) -> Vec<BackupGap> {
-        gap::gaps(&self.restorable)
+        self.breaks.iter().filter_map(ChainBreak::gap).collect()
     }
 
     /// Returns the first restorable full backup after a revision. Its MVCC history has that revision, unless it was

@@ -19,7 +19,7 @@
 //!
 //! An increment needs every entry since its base. Each member collects entries as it applies them, so it can take over
 //! from a member that fails. If an entry is missing, the next backup is a full one, and the [`gap`] is reported. Each
-//! backup names its [origin](history::origin), which distinguishes clusters with the same id.
+//! backup names its [origin](history::origin), with the [history ID](history::record) of its cluster.
 //!
 //! The threads and the restore only gather facts and act. The [`decision`]s are pure functions. This crate
 //! changes replicated state only through proposals. It knows nothing of connections or of the gRPC services.
@@ -106,6 +106,7 @@ pub use gap::BackupGap;
 pub use history::Branches;
 pub use history::lineage::{Segment, describe_cluster};
 pub use history::moves::Move;
+pub use history::record::{Founding, RestoreOrigin};
 #[cfg(any(test, feature = "fuzz"))]
 pub use increment::fuzz;
 pub use inventory::tails::RestorableTail;
@@ -128,8 +129,10 @@ pub use restore_point::RestorePoint;
 pub use scrub::{check, check_hashes, check_unread};
 pub use selection::BackupTargets;
 pub use state::{ForcePoint, LaterWrites};
-pub use status::{BackupHandle, BackupRequest, Consent, ListedReach, TakenBackup};
-pub use survey::{BackupSurvey, InitialMembers, OwnBackups, Wanted, list_dir, survey, survey_dir};
+pub use status::{BackupHandle, BackupRequest, Consent, EarlierBackups, ListedReach, TakenBackup};
+pub use survey::{
+    BackupSurvey, InitialMembers, OwnBackups, PlannedRestore, RestoreChoice, Wanted, list_dir, survey, survey_dir,
+};
 pub use tail_handle::{TailHandle, TailStatus};
 pub use target::{ListedObject, Target, TargetError};
 pub use verification::{CHILD_FLAG, prepare_child};

@@ -133,6 +133,10 @@ impl Environment for Member {
         if is_replicated { Some(self.registry.catalog().get()) } else { None }
     }
 
+    fn may_record_history(&self) -> bool {
+        self.members.level().require(Feature::HistoryRecord).is_ok()
+    }
+
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal> {
         self.consensus.propose_and_wait(Admitter::catalog(command), RAFT_TIMEOUT).map(drop)
     }

@@ -12,7 +12,7 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_snapshot::encryption::{self, DecryptionKeys};
 use kuorum_snapshot::fault::{Fault, FaultKind};
-use kuorum_snapshot::{RestoreError, RestoreSource};
+use kuorum_snapshot::{RestoreError, RestoreSource, SourceBackups};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::decision::reading::{NoRoute, Reading, RestoreRequest, Route, Unreadable};
@@ -179,7 +179,9 @@ impl<'a> BackupReader<'a> {
         }
 
         let mut source = self.open(route, request.point)?;
-        source.branch = Some(branch);
+        let all = &inventory.all_branches;
+        let latest_ms = all.iter().map(|listed| listed.newest.taken_ms).max().unwrap_or(0);
+        source.backups = Some(SourceBackups { branch, directories: all.directories_of_line(branch), latest_ms });
         source.highest_revision = inventory.highest_revision;
         Ok(source)
     }

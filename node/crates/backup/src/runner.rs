@@ -3,7 +3,8 @@
 //! Each step lists the target if needed, removes what is replaced ([`retention`]), and waits for this member's turn
 //! ([`scheduling`]). It then takes a backup ([`taking`]), checks the chain ([`verifying`]), and publishes the outcome
 //! ([`status`]). After each listing it reports to the tail where the backups end ([`tailing`]). Increments go on during
-//! its long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]).
+//! its long jobs ([`interim`]). A target that was replaced gets a marker ([`leaving`]). The thread also keeps the
+//! cluster's history ID ([`identity`]).
 //!
 //! Nothing waits for this thread. A failed step is retried with exponential backoff. A member that was killed during an
 //! upload removes the partial backup, and starts again.
@@ -12,6 +13,7 @@ mod bootstrap;
 mod branch;
 mod cataloging;
 mod findings;
+mod identity;
 mod interim;
 mod keys;
 mod leaving;
@@ -52,6 +54,7 @@ use self::tailing::Tailing;
 use self::verifying::Verifier;
 use crate::BackupRequest;
 use crate::context::Context;
+use crate::gap::GapWatch;
 use crate::history::Branches;
 use crate::history::segments::Segments;
 use crate::local_files::LocalPath;
@@ -75,6 +78,7 @@ pub(crate) struct BackupRunner {
     verifier: Verifier,
     corruption: Corruption,
     tailing: Tailing,
+    gap_watch: GapWatch,
     keys: ChainKeys,
     retention: Retention,
     interim: Interim,
@@ -95,6 +99,7 @@ impl BackupRunner {
             verifier: Verifier::default(),
             corruption: Corruption::default(),
             tailing: Tailing::default(),
+            gap_watch: GapWatch::default(),
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
             interim: Interim::default(),
@@ -114,6 +119,7 @@ impl BackupRunner {
     pub(crate) fn run(mut self, stop: &Receiver<()>) {
         let backup_requests = self.deps.handle.request_rx.clone();
         let list_requests = self.deps.handle.list_rx.clone();
+        let history_requests = self.deps.handle.history_rx.clone();
         loop {
             while let Some(request) = self.interim.deferred.take() {
                 self.serve_paced(request);
@@ -130,6 +136,10 @@ impl BackupRunner {
                     self.list_for_operator();
                     on_listed();
                 },
+                recv(history_requests) -> on_recorded => if let Ok(on_recorded) = on_recorded {
+                    self.record_history();
+                    on_recorded();
+                },
                 default(POLL_INTERVAL) => {}
             }
 
@@ -145,6 +155,8 @@ impl BackupRunner {
 
     /// Takes a step, unless a backoff is running.
     pub(crate) fn poll(&mut self) {
+        self.record_history();
+
         // A backup from before the end of the bootstrap would not have the `--initial-policies`.
         if self.deps.env.is_bootstrapped() && self.now_ms() >= self.pace.retry_at_ms {
             self.deps.handle.set_busy(true);
@@ -188,6 +200,7 @@ impl BackupRunner {
             self.own_bootstrap.is_overshadowed = true;
         }
         self.compare_other_side(&branches, &all)?;
+        self.compare_with_parent()?;
 
         let had_backups = self.state.newest().is_some();
         self.state.set_target(&chosen.name, chosen.settings)?;
@@ -256,6 +269,7 @@ impl BackupRunner {
         self.deps.handle.set_backups(&self.listing.backups, encrypted_ids);
         self.compare_keys();
         self.publish_corrupt();
+        self.publish_gaps();
         self.follow_chain();
     }
 

@@ -14,6 +14,7 @@ use kuorum_wal::Index;
 use serde::{Deserialize, Serialize};
 
 use crate::decision::removal::READ_BACKS_MAX;
+use crate::history::record::Renewal;
 use crate::local_files::LocalPath;
 use crate::selection::TargetLabel;
 
@@ -119,6 +120,12 @@ struct StateFile {
     /// True from a rollback or `--force-new-cluster` until this member has started a separate line of backups.
     #[serde(default)]
     must_fork: bool,
+    /// The history ID that this member has drawn at its last fork.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    renewal: Option<Renewal>,
+    /// True once this member has looked for writes that the restore of its cluster has missed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_compared_parent: bool,
     /// Set from `--force-new-cluster` until the next listing, which turns it into `fork`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     force_point: Option<ForcePoint>,
@@ -216,6 +223,7 @@ impl BackupState {
         self.update(|content| {
             content.is_forced = true;
             content.must_fork = true;
+            content.renewal = None;
             // An earlier point stays, because no backup has what followed it.
             content.force_point.get_or_insert(point);
         })
@@ -241,7 +249,27 @@ impl BackupState {
 
     /// Makes the next listing start a separate line of backups (a branch), which builds on no earlier backup.
     pub(crate) fn require_fork(&mut self) -> io::Result<()> {
-        self.update(|content| content.must_fork = true)
+        self.update(|content| {
+            content.must_fork = true;
+            content.renewal = None;
+        })
+    }
+
+    /// Returns the history ID that this member has drawn, unless its backups have moved on to another branch since.
+    pub(crate) fn renewal(&self) -> Option<Renewal> {
+        self.content.renewal.filter(|renewal| self.content.must_fork || self.content.branch == Some(renewal.id))
+    }
+
+    pub(crate) fn set_renewal(&mut self, renewal: Renewal) -> io::Result<()> {
+        self.update(|content| content.renewal = Some(renewal))
+    }
+
+    pub(crate) fn has_compared_parent(&self) -> bool {
+        self.content.has_compared_parent
+    }
+
+    pub(crate) fn set_parent_compared(&mut self) -> io::Result<()> {
+        self.update(|content| content.has_compared_parent = true)
     }
 
     /// Starts a separate line of backups, `branch`, since this member's Raft log may no longer match the earlier
@@ -258,6 +286,9 @@ impl BackupState {
                     left_branches.push(backup.branch);
                 }
             }
+
+            // Another member may have begun the new branch already.
+            left_branches.retain(|left| *left != branch);
 
             content.branch = Some(branch);
             content.left_branches = left_branches;

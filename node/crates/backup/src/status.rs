@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use kuorum_base::metrics;
@@ -13,6 +13,7 @@ use kuorum_state::policy::backup::ExistingBackup;
 use parking_lot::Mutex;
 
 use crate::environment::{Clock, SystemClock};
+use crate::gap::BackupGap;
 use crate::health::BackupHealth;
 use crate::state::LaterWrites;
 use crate::survey::OwnBackups;
@@ -28,8 +29,8 @@ const STEP_MS_MAX: u64 = 7_200_000;
 /// A request for a listing does not wait for a step that has run this long.
 const BUSY_MS: u64 = 1_000;
 
-/// A callback that runs once the listing is refreshed.
-pub(crate) type ListCallback = Box<dyn FnOnce() + Send>;
+/// A callback that runs once the backup thread has done what it was asked for.
+pub(crate) type Callback = Box<dyn FnOnce() + Send>;
 
 /// An operator's request for a backup.
 pub struct BackupRequest {
@@ -49,7 +50,7 @@ pub struct Consent {
     pub loss: bool,
     /// The present schedule may delete what earlier ones have kept.
     pub retention: bool,
-    /// The cluster is meant to be new, although the target has backups of an earlier history.
+    /// This cluster is the one to restore, although the target has backups of an earlier history or of another cluster.
     pub new_history: bool,
 }
 
@@ -69,8 +70,10 @@ pub struct TakenBackup {
 pub struct BackupHandle {
     requests: Sender<BackupRequest>,
     pub(crate) request_rx: Receiver<BackupRequest>,
-    lists: Sender<ListCallback>,
-    pub(crate) list_rx: Receiver<ListCallback>,
+    lists: Sender<Callback>,
+    pub(crate) list_rx: Receiver<Callback>,
+    histories: Sender<Callback>,
+    pub(crate) history_rx: Receiver<Callback>,
     // A lock, since the backup thread writes and every I/O worker may read. It is held only for a copy.
     status: Arc<Mutex<BackupStatus>>,
     // A lock, for the same reason.
@@ -92,6 +95,14 @@ pub enum ListedReach {
         index: u64,
         branch: u64,
     },
+}
+
+/// The backups of an earlier cluster with the same flags, which this cluster does not continue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct EarlierBackups {
+    pub end: OwnBackups,
+    /// True if the history record goes back to this cluster's beginning. If not, the backups may be its own.
+    pub is_proven: bool,
 }
 
 /// This member's cluster, or an ancestor of it.
@@ -117,12 +128,14 @@ pub struct BackupStatus {
     pub tail: Option<BackupTail>,
     /// The end of those segments, or else of the newest backup.
     reach: ListedReach,
+    /// The revisions between `backups` that can't be restored.
+    pub gaps: Vec<BackupGap>,
     /// Why a due backup is missing.
     pub problem: Option<String>,
     /// A message about backups that the target has lost.
     pub loss: Option<String>,
     /// The cluster's own earlier backups, if it was bootstrapped again beside them.
-    pub earlier_history: Option<OwnBackups>,
+    pub earlier_history: Option<EarlierBackups>,
     /// The number of backups that an earlier schedule has kept, and that the present schedule would delete.
     pub held: u32,
     /// True if this member writes plaintext to a target that has encrypted backups.
@@ -145,7 +158,7 @@ pub struct BackupStatus {
     pub catalog: Option<u64>,
     /// The writes that only the backups have, since this member was forced or rolled back.
     pub later_writes: Option<LaterWrites>,
-    /// The value of `--restore-cluster` for this cluster, if another has written to the target at the same time.
+    /// The history ID of this cluster, if another has written to the target at the same time.
     pub shared_as: Option<u64>,
     /// This cluster, and then its ancestors.
     pub lineage: Arc<[ListedCluster]>,
@@ -179,12 +192,15 @@ impl BackupHandle {
     pub(crate) fn with_clock(clock: Arc<dyn Clock>) -> Self {
         let (requests, request_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
         let (lists, list_rx) = crossbeam_channel::bounded(REQUESTS_MAX);
+        let (histories, history_rx) = crossbeam_channel::bounded(1);
         let tail = TailHandle::new(Arc::clone(&clock));
         Self {
             requests,
             request_rx,
             lists,
             list_rx,
+            histories,
+            history_rx,
             status: Arc::default(),
             health: Arc::default(),
             tail,
@@ -194,12 +210,23 @@ impl BackupHandle {
     }
 
     /// Requests a fresh listing of the target. Drops `on_listed` without a call if the backup thread is busy.
-    pub fn refresh(&self, on_listed: ListCallback) {
+    pub fn refresh(&self, on_listed: Callback) {
         let step_began_ms = self.status.lock().step_began_ms;
         let is_busy = step_began_ms.is_some_and(|began_ms| self.clock.now_ms().saturating_sub(began_ms) >= BUSY_MS);
         if !is_busy {
             // If the queue is full, the caller uses the last listing.
             self.lists.try_send(on_listed).ok();
+        }
+    }
+
+    /// Has the backup thread bring the cluster's history record up to date now, and waits for that for at most
+    /// `timeout`. The thread also does so by itself, once a second.
+    pub fn await_history(&self, timeout: Duration) {
+        let (recorded, is_recorded) = crossbeam_channel::bounded(1);
+        // After the timeout, nobody waits for the answer.
+        let on_recorded = Box::new(move || recorded.send(()).unwrap_or(()));
+        if self.histories.try_send(on_recorded).is_ok() {
+            is_recorded.recv_timeout(timeout).ok();
         }
     }
 
@@ -250,7 +277,7 @@ impl BackupHandle {
     /// Returns true if the status reports something that an operator's [`Consent`] would end.
     pub(crate) fn awaits_consent(&self) -> bool {
         let status = self.status.lock();
-        status.held > 0 || status.loss.is_some() || status.earlier_history.is_some()
+        status.held > 0 || status.loss.is_some() || status.earlier_history.is_some() || status.shared_as.is_some()
     }
 
     /// Publishes the number of held backups, and returns the previous number.
@@ -324,7 +351,7 @@ impl BackupHandle {
     }
 
     /// Publishes the backups of an earlier history, and returns the previous value.
-    pub(crate) fn set_earlier_history(&self, backups: Option<OwnBackups>) -> Option<OwnBackups> {
+    pub(crate) fn set_earlier_history(&self, backups: Option<EarlierBackups>) -> Option<EarlierBackups> {
         std::mem::replace(&mut self.status.lock().earlier_history, backups)
     }
 }

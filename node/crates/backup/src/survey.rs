@@ -10,11 +10,12 @@ use std::io::Read as _;
 use std::path::Path;
 
 use kuorum_config::ClusterConfig;
+use kuorum_member::history::lower_half;
 use kuorum_snapshot::bump;
+use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use crate::directory::DirectoryTarget;
-use crate::history::origin::lower_half;
 use crate::history::{Branch, Branches};
 use crate::stream::DownloadReader;
 use crate::target::{ListedObject, Target, TargetError};
@@ -54,14 +55,32 @@ pub enum Wanted<'a> {
     /// The backups of any cluster that was bootstrapped or restored with these initial members.
     OfInitialMembers(&'a InitialMembers),
     /// The backups that show that a planned restore was already done, so that its flags are a leftover.
-    ///
-    /// `cluster` and `revision` are what the restore would give, without [extra revisions](bump). `snapshot_revision`
-    /// is the revision of its snapshot file, or `None` if it restores backups.
-    AfterRestore {
-        initial_members: &'a InitialMembers,
-        cluster: ClusterId,
-        revision: i64,
-        snapshot_revision: Option<i64>,
+    AfterRestore(&'a InitialMembers, PlannedRestore),
+    /// The backups with later writes than the source of a planned restore, which is another place.
+    BeyondSource(&'a InitialMembers, PlannedRestore),
+}
+
+/// The state that a restore would give, without [extra revisions](bump). The same source and the same flags give the
+/// same one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PlannedRestore {
+    pub cluster: ClusterId,
+    /// The restored state, with the bump that the flags ask for.
+    pub parent: Parent,
+    pub choice: RestoreChoice,
+}
+
+/// The state that an operator has asked a restore for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RestoreChoice {
+    Snapshot,
+    /// A revision or a time in backups.
+    PointInTime,
+    /// The newest state of the cluster that `--restore-cluster` names.
+    NewestOfCluster,
+    /// The newest state in backups. No object in the source is dated after `latest_ms`.
+    Newest {
+        latest_ms: u64,
     },
 }
 
@@ -90,16 +109,15 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
         Wanted::OfInitialMembers(initial_members) => {
             Verifiers::default().own(target, initial_members, branches.iter().collect())
         }
-        Wanted::AfterRestore { initial_members, cluster, revision, snapshot_revision } => {
+        Wanted::AfterRestore(initial_members, planned) => {
             let mut candidates: Vec<&Branch> =
-                branches.iter().filter(|branch| continues_same_restore(branch, cluster, revision)).collect();
-            if let Some(snapshot_revision) = snapshot_revision
-                && let Some(branch) = restored_branch_past(&branches, initial_members, snapshot_revision)
-            {
-                candidates.push(branch);
+                branches.iter().filter(|branch| continues_same_restore(branch, initial_members, planned)).collect();
+            if planned.choice == RestoreChoice::Snapshot {
+                candidates.extend(restored_branch_past(&branches, initial_members, planned.parent.revision));
             }
             candidates
         }
+        Wanted::BeyondSource(initial_members, planned) => beyond_source(&branches, initial_members, planned),
     };
 
     match branches.likeliest(candidates) {
@@ -108,11 +126,50 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
     }
 }
 
-/// Returns true if a branch comes from the restore that gives this cluster id and revision, and has later writes.
-fn continues_same_restore(branch: &Branch, cluster: ClusterId, revision: i64) -> bool {
+/// Returns true if a branch comes from the same restore as the planned one, and has later writes.
+fn continues_same_restore(branch: &Branch, initial_members: &InitialMembers, planned: PlannedRestore) -> bool {
     // The earlier restore may have added revisions, which also changes the cluster id.
-    let Some(extra_revisions) = bump::extra_of(ClusterId(branch.cluster), cluster) else { return false };
-    branch.newest.revision > revision.saturating_add_unsigned(extra_revisions)
+    if let Some(extra_revisions) = bump::extra_of(ClusterId(branch.cluster), planned.cluster) {
+        return branch.newest.revision > planned.parent.bumped_revision().saturating_add_unsigned(extra_revisions);
+    }
+
+    // Another release may derive another cluster id from the same backups.
+    let Some(parent) = branch.parent.filter(|parent| parent.branch.is_some()) else { return false };
+    let has_same_state = (parent.branch, parent.revision) == (planned.parent.branch, planned.parent.revision);
+    let has_same_flags = initial_members.are_named_by(branch) && (parent.bump > 0) == (planned.parent.bump > 0);
+    has_same_state && has_same_flags && branch.newest.revision > parent.bumped_revision()
+}
+
+/// Returns the branches with writes that the operator would expect from a planned restore, and that its source lacks.
+/// An operator who names a point in time expects no later writes.
+fn beyond_source<'a>(
+    branches: &'a Branches,
+    initial_members: &InitialMembers,
+    planned: PlannedRestore,
+) -> Vec<&'a Branch> {
+    let Parent { branch: restored, revision, .. } = planned.parent;
+    let is_ahead = |branch: &&Branch| branch.newest.revision > revision;
+    let same_history = restored.and_then(|id| branches.get(id)).filter(is_ahead);
+    let with_own_flags = branches.likeliest(branches.iter().filter(|own| initial_members.are_named_by(own)).collect());
+
+    match planned.choice {
+        RestoreChoice::PointInTime => Vec::new(),
+        RestoreChoice::NewestOfCluster => Vec::from_iter(same_history),
+        // A snapshot has no history ID.
+        RestoreChoice::Snapshot => Vec::from_iter(with_own_flags.filter(is_ahead)),
+        RestoreChoice::Newest { latest_ms } => {
+            // The cluster may have been restored or forced since it left the source.
+            let is_child = |branch: &&Branch| branch.parent.is_some_and(|parent| parent.branch == restored);
+            let mut successors: Vec<&Branch> = branches.iter().filter(is_child).chain(with_own_flags).collect();
+            successors.retain(|successor| {
+                let first_revision = successor.parent.map_or(0, Parent::bumped_revision);
+                let has_writes = !successor.is_empty() && successor.newest.revision > first_revision;
+                Some(successor.id) != restored && successor.newest.taken_ms > latest_ms && has_writes
+            });
+            successors.extend(same_history);
+            successors
+        }
+    }
 }
 
 /// Returns the newest branch of these initial members, if it began with a restore and is past `snapshot_revision`.
@@ -283,6 +340,28 @@ mod tests {
     fn a_restore_by_an_older_build_is_known_by_its_marker() {
         let with = |marker| check(&["b 400 +h1+m1"], marker);
         assert_eq!([r#"{"member":"f2"}"#, r#"{"member":"77"}"#, "{"].map(with), [Some((400, 1)), None, None]);
+    }
+
+    #[test]
+    fn later_writes_than_the_source_count_unless_the_operator_has_chosen_a_point() {
+        let later = |fulls: &[&str], choice| {
+            let branch = if choice == RestoreChoice::Snapshot { None } else { Some(1) };
+            let parent = Parent { branch, revision: 40, bump: 0 };
+            let planned = PlannedRestore { cluster: ClusterId(7), parent, choice };
+            let branches = Branches::of(&listing(fulls), None);
+            Vec::from_iter(beyond_source(&branches, &initial_members(), planned).iter().map(|branch| branch.id))
+        };
+        let newest = RestoreChoice::Newest { latest_ms: 1 };
+        let choices = [newest, RestoreChoice::NewestOfCluster, RestoreChoice::Snapshot, RestoreChoice::PointInTime];
+        let all = |fulls: &[&str]| choices.map(|choice| later(fulls, choice));
+
+        assert_eq!(all(&["a 41 +h1+ff1+e1"]), [vec![1], vec![1], vec![1], vec![]]);
+        assert_eq!(all(&["a 41 +h1+f77+e1"]), [vec![1], vec![1], vec![], vec![]], "the machines are new");
+        assert_eq!(all(&["b 35 +h2+ff1+e1"]), [vec![2], vec![], vec![], vec![]], "it was forced since");
+        assert_eq!(all(&["b 45 +h2+f77+r2+p1-28-g0"]), [vec![2], vec![], vec![], vec![]], "it was restored since");
+        for nothing_later in ["a 40 +h1+ff1+e1", "b 90 +h2+f77+e1", "b 40 +h2+f77+r2+p1-28-g0"] {
+            assert!(all(&[nothing_later]).iter().all(Vec::is_empty), "{nothing_later}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 use kuorum_base::clock::date;
 use kuorum_base::command::{self, BackupAction, Command};
+use kuorum_member::member_state::BackupReach;
 use kuorum_policy::jobs::backup_plan::is_schedule_failure;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, LaterWrites, MemberStatus, Problem};
@@ -13,17 +14,29 @@ use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, LaterWrites,
 use crate::backup_lag::is_target_unlisted;
 use crate::backup_targets::{self, report_of};
 use crate::codes::{ProblemCode, problem};
-use crate::quorum::voters;
+use crate::quorum::{member_serves_reads, voters};
 use crate::remedies::Remedies;
+use crate::state_json::state_of;
 
 const BACKUP_AGE_MS_MAX: u64 = 48 * 3_600_000;
+
+/// Returns the cluster's history ID. Below the feature level that records it, that is the id of a member's backups.
+pub fn history_id(status: &ClusterStatusResponse) -> Option<u64> {
+    if let Some(record) = &status.history {
+        return Some(record.id);
+    }
+    status.members.iter().find_map(|member| match state_of(member)?.backup_reach()? {
+        BackupReach::Until(end) => Some(end.history),
+        BackupReach::Unknown => None,
+    })
+}
 
 /// Returns the problems of backups that concern the whole cluster.
 pub(crate) fn find_for_cluster(remedies: &Remedies<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     // The advice for a missing or old backup is to take one. That must wait until an earlier history is dealt with.
     problems.extend(find_earlier_history(remedies).or_else(|| find_missing_or_old_backup(remedies)));
-    problems.extend(find_shared_target(remedies.status));
+    problems.extend(find_shared_target(remedies));
     problems.extend(find_different_targets(remedies.status));
     problems
 }
@@ -98,8 +111,8 @@ impl MemberBackups<'_> {
     fn find_later_writes(&self) -> Option<Problem> {
         let LaterWrites { revision, branch } = self.report.later_writes?;
         let text = format!(
-            "is missing writes that the backups have, up to revision {revision}: the cluster was forced or rolled \
-             back, or a copy of the cluster wrote to the same target"
+            "is missing writes that the backups have, up to revision {revision}: the cluster was forced, rolled \
+             back or restored from older backups, or a copy of the cluster wrote to the same target"
         );
         let advice = format!(
             "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; \
@@ -241,17 +254,33 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     let mut members = remedies.status.members.iter();
     let member = members.find(|member| report_of(member).is_some_and(|report| report.earlier_history.is_some()))?;
     let earlier = report_of(member)?.earlier_history.as_ref()?;
+    let revision = member.report.as_ref()?.revision;
+    let history = earlier.history;
+    let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptHistory));
+
+    // A restore discards the cluster's writes, so it is advised only if the cluster can't have those in the backups.
+    let is_behind = member_serves_reads(member) && revision < earlier.revision;
+    if !earlier.is_proven && !is_behind {
+        let text = format!(
+            "the target has backups of the history {history:x}, up to revision {}, and the cluster can't tell whether \
+             it has their writes",
+            earlier.revision
+        );
+        let advice = format!(
+            "keep the cluster running, and compare its keys with those backups, as \"earlier-history\" in the manual \
+             shows; if nothing is missing, run {accept}"
+        );
+        return Some(problem(Warning, ProblemCode::EarlierHistory, text, advice));
+    }
 
     let text = format!(
-        "the cluster was bootstrapped again and is at revision {}, but its backups of an earlier history reach \
+        "the cluster was bootstrapped again and is at revision {revision}, but its backups of an earlier history reach \
          revision {}, from {}",
-        member.report.as_ref()?.revision,
         earlier.revision,
         date::text(earlier.taken_ms)
     );
 
     let target = earlier.target.clone().unwrap_or_default();
-    let history = earlier.history;
     let flags = if target.plugin.is_empty() {
         format!("{} --restore-cluster={history:x}", command::flag("restore-from", &target.directory))
     } else {
@@ -261,7 +290,6 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
             target.plugin
         )
     };
-    let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptHistory));
     let advice = format!(
         "stop the clients; if the members' disks are just not mounted, stop the members, mount the disks, and start \
          the members; to restore the backups, stop all members, move their data directories away, add \
@@ -271,15 +299,23 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
     Some(problem(Critical, ProblemCode::EarlierHistory, text, advice))
 }
 
-/// Returns one note if any member has seen another cluster write to its target.
-fn find_shared_target(status: &ClusterStatusResponse) -> Option<Problem> {
-    let own_id = status.members.iter().find_map(|member| report_of(member)?.shared_as)?;
-    let text = "another cluster has written to the backup target at the same time, so a restore must name the cluster";
+/// Returns one warning if any member has seen another cluster write to its target.
+fn find_shared_target(remedies: &Remedies<'_>) -> Option<Problem> {
+    let members = &remedies.status.members;
+    // The problem `backup-ahead` has the same cause, and its remedy ends both.
+    if members.iter().filter_map(report_of).any(|report| report.later_writes.is_some()) {
+        return None;
+    }
+    let (member, own_id) = members.iter().find_map(|member| Some((member, report_of(member)?.shared_as?)))?;
+
+    let text = "another cluster has written to the backup target at the same time: clients may be using both, and a \
+        restore can't choose between them";
+    let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptHistory));
     let advice = format!(
-        "to restore this cluster, add --restore-cluster={own_id:x}; give the other cluster, such as a rehearsal, a \
-         --backup-to of its own; if that is your other site, check with `kuorum status` there that only one site serves"
+        "stop the cluster that should not run, or give it a --backup-to of its own; if this cluster is the one to keep, \
+         then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
     );
-    Some(problem(Note, ProblemCode::BackupShared, text, advice))
+    Some(problem(Warning, ProblemCode::BackupShared, text, advice))
 }
 
 /// Returns a note if the voters do not all use the same target.

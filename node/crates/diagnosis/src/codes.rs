@@ -77,6 +77,10 @@ problem_codes! {
     BackupOld = "backup-old", Warning;
     BackupRecipients = "backup-recipients", Warning;
     BackupUnverified = "backup-unverified", Warning;
+    BackupShared = "backup-shared", Warning;
+    StaleWatchers = "stale-watchers", Warning;
+    PluginOff = "plugin-off", Warning;
+    NoticesPaused = "notices-paused", Warning;
     FailedOver = "failed-over", Note;
     LeftoverForce = "leftover-force", Note;
     LeaderPriority = "leader-priority", Note;
@@ -91,10 +95,8 @@ problem_codes! {
     BackupHeld = "backup-held", Note;
     HistoryHeld = "history-held", Note;
     HistoryCompacted = "history-compacted", Note;
-    NoticesPaused = "notices-paused", Note;
     BackupCorrupt = "backup-corrupt", Note;
     BackupUndeleted = "backup-undeleted", Note;
-    BackupShared = "backup-shared", Note;
     BackupUnmarked = "backup-unmarked", Note;
     Upgrade = "upgrade", Note;
     OldBuild = "old-build", Note;

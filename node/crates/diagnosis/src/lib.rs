@@ -35,6 +35,7 @@ mod quorum_loss;
 mod recovery_steps;
 mod remedies;
 mod reporting;
+mod restore_problems;
 mod rollout;
 mod sentences;
 mod standby;
@@ -44,6 +45,7 @@ mod timeline;
 
 pub use self::assessment::{Observation, assess, assess_states, reassess, unreached_member};
 pub use self::backup_lag::{is_target_unlisted, unsaved_age_ms};
+pub use self::backup_problems::history_id;
 pub use self::certificate_problems::{CertificateRole, shared_certificate_text};
 pub use self::codes::{ProblemCode, problem};
 pub use self::plugin_problems::failing_plugins;

@@ -68,7 +68,7 @@ pub(crate) fn finding(dir: &MemberDir) -> Result<Option<String>, FileError> {
 /// Removes the markers of a lone bootstrap, after `--force-new-cluster`. The operator has decided that this cluster of
 /// one stands, whoever calls.
 pub(crate) fn forget(dir: &MemberDir, identity: MemberIdentity) -> Result<(), FileError> {
-    if !is_bootstrapped_alone(identity) {
+    if !is_bootstrapped_alone(identity) || dir.has_taken_over() {
         return Ok(());
     }
     dir.remove(Marker::InitialMember)?;
@@ -84,6 +84,7 @@ impl LoneBootstrap {
         // After a crash, the WAL may add members that the store does not have yet.
         let is_lone = is_bootstrapped_alone(data.identity)
             && data.dir.has(Marker::InitialMember)
+            && !data.dir.has_taken_over()
             && has_been_alone(&data.members, data.identity)
             && unapplied().all(|entry| entry.kind == EntryKind::Normal);
         if !is_lone {

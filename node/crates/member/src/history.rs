@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 /// How many directories a history remembers. The oldest half stays, and the rest is the newest.
 const DIRECTORIES_MAX: usize = 64;
+/// How many ids an [`Ancestry`] has. Members send it to each other with each report.
+const ANCESTRY_IDS_MAX: usize = 128;
 
 /// The part of its history that one member knows.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,6 +27,47 @@ pub struct History {
     /// `None` if it was never forced, or only by an older build.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_force: Option<ForcedStart>,
+    /// `None` unless a restore has begun this history, and has found out which cluster its source came from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ancestry: Option<Ancestry>,
+}
+
+/// Identifies the cluster whose data a restore has brought back.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ancestry {
+    /// The data directories that its backups name, each by the [lower half](lower_half) of its id.
+    Directories(Vec<u32>),
+    /// The present and the removed members in its snapshot, which names no data directories.
+    Members(Vec<MemberId>),
+}
+
+impl Ancestry {
+    /// Returns the ancestry with these data directories. A long list keeps its first ones.
+    pub fn of_directories(mut directories: Vec<u32>) -> Self {
+        directories.truncate(ANCESTRY_IDS_MAX);
+        Self::Directories(directories)
+    }
+
+    /// Returns the ancestry with these members. A long list keeps its first ones.
+    pub fn of_members(mut members: Vec<MemberId>) -> Self {
+        members.truncate(ANCESTRY_IDS_MAX);
+        Self::Members(members)
+    }
+
+    /// Returns true if the data of `member`, which has this history, belongs to that cluster.
+    pub fn includes(&self, member: MemberId, history: &History) -> bool {
+        match self {
+            Self::Directories(named) => history.directories.iter().any(|own| named.contains(&lower_half(own.random))),
+            Self::Members(named) => named.contains(&member),
+        }
+    }
+}
+
+/// Returns the lower 32 bits of a random id or a hash. That is its short form in a backup.
+#[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
+pub fn lower_half(number: u64) -> u32 {
+    number as u32
 }
 
 /// A start with `--force-new-cluster` that has dropped other members.
@@ -56,7 +99,14 @@ pub enum Relation {
 
 impl History {
     pub fn new(cluster: ClusterId) -> Self {
-        Self { cluster, directories: Vec::new(), removed: Vec::new(), forced_out: Vec::new(), last_force: None }
+        Self {
+            cluster,
+            directories: Vec::new(),
+            removed: Vec::new(),
+            forced_out: Vec::new(),
+            last_force: None,
+            ancestry: None,
+        }
     }
 
     /// Returns the generation of the last forced start, or 0 if there was none.
@@ -89,6 +139,9 @@ impl History {
             }
             merged.forced_out.extend(&other.forced_out);
             merged.last_force = merged.last_force.max(other.last_force);
+            if merged.ancestry.is_none() {
+                merged.ancestry.clone_from(&other.ancestry);
+            }
         }
 
         merged.forced_out.sort();

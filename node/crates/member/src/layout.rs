@@ -12,7 +12,8 @@ pub const STORE_TEMPORARY: &str = "store.new";
 pub enum Marker {
     /// With `--auto-join`: this member has seen all initial members without data, and has not started since.
     Agreement,
-    /// This is an initial member. Holds the highest feature level of the build that made it.
+    /// This is an initial member. Holds the highest feature level of the build that made it, and then `etcd` if that
+    /// build has taken over etcd's data.
     InitialMember,
     /// A restore has made the directory, and no member has started on it.
     NeverStarted,

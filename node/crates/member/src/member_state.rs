@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kuorum_base::clock::unix_ms;
 use kuorum_config::{Config, Options};
-use kuorum_state::cluster::{Member, MemberId};
+use kuorum_state::cluster::{ClusterId, Member, MemberId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +88,23 @@ pub struct MemberState {
     /// Whether it has no data, and puts off its `--restore-from` because a member of another cluster still runs.
     #[serde(default)]
     pub is_restore_blocked: bool,
+    /// The state that it has restored, if the other initial members may have to agree on that state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_claim: Option<RestoreClaim>,
+}
+
+/// An initial member's offer to begin the cluster with the state that it has restored from the newest backups.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RestoreClaim {
+    /// A digest of the restore's flags and of the history ID of its backups.
+    pub source: u32,
+    pub cluster: ClusterId,
+    /// The restored revision, before any bump.
+    pub revision: i64,
+    /// The Unix time at which the restore began.
+    pub began_ms: u64,
+    /// Whether the member has made that state its data. Until then it may still give way to another member.
+    pub is_final: bool,
 }
 
 /// A member's entry in the member list, which differs from the peer URLs that its flags advertise.

@@ -63,6 +63,8 @@ struct Params {
     /// The chance that the OOM killer ends a verification.
     kill_permille: u64,
     replicates_catalog: bool,
+    /// The time from which the clusters have history records: 0, or that of an upgrade. `None` for never.
+    history_from_ms: Option<u64>,
 }
 
 /// All that is simulated, besides the processes.
@@ -121,6 +123,8 @@ pub(super) fn run(seed: u64, traces: bool) -> BackupRun {
 
 impl Params {
     fn draw(random: &mut Random) -> Self {
+        let replicates_catalog = random.permille(850);
+        let history_from_ms = random.pick(&[Some(0), Some(0), Some(0), Some(STORM_MS / 2), None]);
         Self {
             members: random.pick(&[1, 1, 3, 3, 3, 5]),
             schedule: BuiltinBackupSchedule {
@@ -137,7 +141,8 @@ impl Params {
             encrypts: random.permille(350),
             verifies: random.permille(500),
             kill_permille: random.pick(&[0, 0, 300, 1_000]),
-            replicates_catalog: random.permille(850),
+            replicates_catalog,
+            history_from_ms: history_from_ms.filter(|_| replicates_catalog),
         }
     }
 }

@@ -121,8 +121,7 @@ fn branch_name(cluster: &Cluster, lists: &MemberBackupLists, directory: &Path) -
         return None;
     }
     let inventory: Inventory = kuorum_backup::inventory(directory, Some(cluster.id())).ok()?;
-    let branch = listed_branch(lists, &inventory)?;
-    inventory.cluster_names().remove(&branch)
+    listed_branch(lists, &inventory)
 }
 
 /// Returns the branch of `inventory` that the live cluster continues. `None` if its members do not report one.

@@ -21,7 +21,7 @@ struct MemberReports {
     delays: Vec<String>,
     losses: Vec<String>,
     held: u32,
-    /// Gaps in targets other than the listed one.
+    /// The gaps in the listed target, and in the other members' own targets.
     gaps: Vec<BackupGap>,
     /// The tail that reaches furthest.
     tail: Option<BackupTail>,
@@ -52,11 +52,11 @@ impl ShownTail {
         json!({ "history": branch, "pieces": segments, "bytes": bytes, "revision": revision, "taken": taken })
     }
 
-    /// Describes how far the tail reaches. `names` has the value of `--cluster` for each branch.
-    fn sentence(&self, names: &BTreeMap<u64, u64>) -> String {
+    /// Describes how far the tail reaches. It names its history if the list has several.
+    fn sentence(&self, history_count: usize) -> String {
         let BackupTail { pieces: segments, bytes, revision, taken_ms } = self.tail;
-        let name = self.branch.and_then(|branch| names.get(&branch)).filter(|_| names.len() > 1);
-        let of = name.map(|name| format!(" of cluster {name:x}")).unwrap_or_default();
+        let history = self.branch.filter(|_| history_count > 1);
+        let of = history.map(|id| format!(" of history {id:x}")).unwrap_or_default();
         format!(
             "The tail{of} reaches revision {revision} at {} (segments: {segments}, bytes: {bytes})",
             date::exact(taken_ms)
@@ -79,6 +79,15 @@ impl MemberReports {
             self.lineage = listed.lineage.iter().rev().cloned().collect();
         }
         self.tail = self.tail.into_iter().chain(listed.tail).max_by_key(|tail| tail.revision);
+    }
+
+    /// Adds the gaps that one member reports. Only the member knows which tail segments lie between its backups.
+    fn add_gaps(&mut self, listed: &BackupListResponse) {
+        for gap in listed.gaps.iter().filter_map(|gap| BackupGap::between(&gap.before, &gap.after)) {
+            if !self.gaps.contains(&gap) {
+                self.gaps.push(gap);
+            }
+        }
     }
 }
 
@@ -116,9 +125,9 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
     }
     print_table(inventory, &clusters);
     print_clusters(&clusters);
-    let names = inventory.cluster_names();
+    let history_count = inventory.history_ids().len();
     for tail in &tails {
-        output::say(&tail.sentence(&names));
+        output::say(&tail.sentence(history_count));
     }
     for gap in &gaps {
         output::say(&format!("There is a gap: {gap}"));
@@ -127,7 +136,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
         output::say(&format!("{label}: {text}"));
     }
     // With one cluster, the refusal has said it.
-    if names.len() > 1 {
+    if history_count > 1 {
         for moved in &inventory.moves {
             output::say(&format!("The target was replaced: {moved}"));
         }
@@ -160,16 +169,18 @@ fn problems(inventory: &Inventory, reports: &MemberReports) -> Vec<(&'static str
 }
 
 fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
-    // Each backup, with the id of its cluster. A member lists those of its ancestors apart from its own.
+    // Each backup, with its history ID. A member lists those of its ancestors apart from its own.
     let mut listed: Vec<(InventoryItem, Option<u64>)> = Vec::new();
     for cluster in clusters {
-        listed.extend(self::inventory(cluster.backups.clone()).items.into_iter().map(|item| (item, Some(cluster.id))));
+        listed.extend(
+            self::inventory(cluster.backups.clone()).items.into_iter().map(|item| (item, Some(cluster.history))),
+        );
     }
-    let names = inventory.cluster_names();
-    let of_member = clusters.last().filter(|_| names.is_empty()).map(|own| own.id);
+    let history_ids = inventory.history_ids();
+    let of_member = clusters.last().filter(|_| history_ids.is_empty()).map(|own| own.history);
     for item in &inventory.items {
-        let name = item.branch.and_then(|branch| names.get(&branch).copied());
-        listed.push((item.clone(), name.or(item.cluster).or(of_member)));
+        let history = item.branch.filter(|branch| history_ids.contains(branch));
+        listed.push((item.clone(), history.or(of_member)));
     }
     let items = || listed.iter().map(|(item, _)| item);
 
@@ -180,7 +191,7 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
         add_column(&mut rows, "ENCRYPTED", items().map(|item| item.is_encrypted.map(yes_or_no)));
     }
     if clusters.len() > 1 {
-        add_column(&mut rows, "CLUSTER", listed.iter().map(|(_, cluster)| cluster.map(hex)));
+        add_column(&mut rows, "HISTORY", listed.iter().map(|(_, history)| history.map(hex)));
     }
     let has_faults = items().any(|item| item.fault.is_some());
     // No command takes an id. But the messages about faults name backups by their ids.
@@ -195,7 +206,7 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
 
 fn print_clusters(clusters: &[BackupCluster]) {
     for cluster in clusters.iter().filter(|cluster| clusters.len() > 1 || cluster.parent.is_some()) {
-        output::say(&format!("Cluster {:x}: {}", cluster.id, describe_cluster(cluster)));
+        output::say(&format!("History {:x}: {}", cluster.history, describe_cluster(cluster)));
     }
     if clusters.len() > 1 {
         output::say(
@@ -206,9 +217,11 @@ fn print_clusters(clusters: &[BackupCluster]) {
 }
 
 fn cluster_json(cluster: &BackupCluster, inventory: &Inventory) -> Value {
+    // A snapshot has neither id.
+    let known = |id: u64| (id != 0).then(|| hex(id));
     let parent = cluster
         .parent
-        .map(|parent| json!({ "id": (parent.id != 0).then(|| hex(parent.id)), "revision": parent.revision }));
+        .map(|parent| json!({ "id": known(parent.id), "history": known(parent.history), "revision": parent.revision }));
     let mut described = json!({
         "id": hex(cluster.id),
         "history": hex(cluster.history),
@@ -236,6 +249,7 @@ fn add_column(rows: &mut [Vec<String>], heading: &str, cells: impl Iterator<Item
 pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupLists, format: BackupFormat) {
     let mut reports = MemberReports::default();
     reports.add(&own, "");
+    reports.add_gaps(&own);
     let mut shown = own.backups;
     for (name, response) in others {
         let Ok(listed) =
@@ -245,12 +259,11 @@ pub(super) fn list_of_member(MemberBackupLists { own, others }: MemberBackupList
         };
         reports.add(&listed, &format!("member {name}: "));
         let is_shown = |backup: &Backup| shown.binary_search_by(|known| known.id.cmp(&backup.id)).is_ok();
+        if !listed.backups.iter().any(is_shown) {
+            reports.add_gaps(&listed);
+        }
         if shown.is_empty() {
             shown = listed.backups;
-        } else if !listed.backups.iter().any(is_shown) {
-            let new: Vec<BackupGap> =
-                inventory(listed.backups).gaps().into_iter().filter(|gap| !reports.gaps.contains(gap)).collect();
-            reports.gaps.extend(new);
         }
     }
     list_with(&inventory(shown), reports, format);

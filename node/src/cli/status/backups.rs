@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use kuorum_base::clock::date;
 use kuorum_client::units::time_text;
-use kuorum_diagnosis::is_target_unlisted;
+use kuorum_diagnosis::{history_id, is_target_unlisted};
 use kuorum_proto::kuorum::v1::{Backup, BackupReport, BackupTarget, ClusterStatusResponse, MemberStatus};
 use serde_json::{Value, json};
 
 /// Returns the label and the text of each line.
 pub(super) fn facts(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
-    let mut facts = vec![("backup target:", targets_text(status))];
+    let mut facts = Vec::from_iter(history_id(status).map(|id| ("history ID:", format!("{id:x}"))));
+    facts.push(("backup target:", targets_text(status)));
     if let Some(sources) = list_by_member(status, credentials_source) {
         facts.push(("backup credentials:", sources));
     }

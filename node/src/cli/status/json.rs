@@ -1,7 +1,7 @@
 //! The status as JSON, for `kuorum status --output json`.
 
 use kuorum_client::output;
-use kuorum_diagnosis::{sentence_of, state_of};
+use kuorum_diagnosis::{history_id, sentence_of, state_of};
 use kuorum_member::member_state::SetAsideCopy;
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem,
@@ -19,6 +19,7 @@ pub(super) fn status_json(status: &ClusterStatusResponse, unknown: &[String]) ->
         "unknown": unknown,
         "events": Value::from_iter(status.events.iter().map(event_json)),
         "cluster_id": format!("{:x}", status.cluster_id),
+        "history_id": history_id(status).map(|id| format!("{id:x}")),
         "member_id": format!("{:x}", status.member_id),
         "members": Value::from_iter(status.members.iter().map(member_json)),
         "alarms": Value::from_iter(status.alarms.iter().map(alarm_json)),

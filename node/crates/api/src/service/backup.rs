@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kuorum_backup::{BackupId, BackupRequest, Consent, Inventory, OwnBackups, TakenBackup};
+use kuorum_backup::{BackupId, BackupRequest, Consent, EarlierBackups, Inventory, OwnBackups, TakenBackup};
 use kuorum_base::clock::now_ms;
 use kuorum_base::copy::{self, CopyKind};
 use kuorum_config::BackupConfig;
@@ -126,7 +126,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             held: status.held,
             under_way_bytes,
             copies: copies.into_iter().map(copy_progress).collect(),
-            gaps: inventory.gaps().into_iter().map(gap).collect(),
+            gaps: status.gaps.into_iter().map(gap).collect(),
             unrestorable: unrestorable.map(|item| item.backup.id.clone()).collect(),
             target,
             tail: status.tail,
@@ -185,10 +185,11 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             held: status.held,
             lacks_recipients: status.lacks_recipients,
             recipients,
-            earlier_history: status.earlier_history.map(|OwnBackups { revision, taken_ms, branch: history }| {
-                EarlierHistory { revision, taken_ms, history, target: Some(target.clone()) }
+            earlier_history: status.earlier_history.map(|EarlierBackups { end, is_proven }| {
+                let OwnBackups { revision, taken_ms, branch: history } = end;
+                EarlierHistory { revision, taken_ms, history, target: Some(target.clone()), is_proven }
             }),
-            gaps: u32::try_from(inventory.gaps().len()).unwrap_or(u32::MAX),
+            gaps: u32::try_from(status.gaps.len()).unwrap_or(u32::MAX),
             unsaved_age_ms: Some(tail.age_ms),
             saved_index: Some(tail.saved_index),
             unsaved_age_limit_ms: tail.age_limit_ms,

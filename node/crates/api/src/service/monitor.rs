@@ -125,6 +125,8 @@ async fn observe(node: &Node, request: ClusterStatusRequest) -> Observation {
         alarms: node.alarms.list(AlarmType::None.into()).iter().map(cluster_alarm).collect(),
         quota_warning: warning.map(|decision| decision.reason),
         policies: policies(node),
+        switched_off: node.plugins.list().iter().filter_map(|plugin| plugin.switched_off.clone()).collect(),
+        history: node.plugins.catalog().get().history.clone(),
         endpoint: request.endpoint,
     }
 }

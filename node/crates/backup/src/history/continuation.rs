@@ -1,16 +1,21 @@
 //! Decides which branch in the target a member continues.
 //!
-//! A member compares the newest backup and tail segment of each branch with its Raft log. If the entries differ, it
-//! leaves that branch and starts a new one. If they match, it joins that branch. So the members of a cluster agree
-//! without exchanging messages, and no chain mixes two branches. If several match, the one that began last counts: it
-//! has forked from the others.
+//! That is the branch with the ID in the cluster's [history record](super::record). A rollback or a copy of the data
+//! keeps that ID. So the member also compares the branch's newest backup and tail segment with its Raft log, and starts
+//! a new branch if the entries differ. No chain mixes two branches.
+//!
+//! Backups from before the record are *inferred* to be the member's own: by their entries, and by the data directories
+//! that they name. If several branches match, the one that began last counts: it has forked from the others.
 
 use std::collections::BTreeSet;
 
+use kuorum_member::history::lower_half;
+use kuorum_proto::kuorum::v1::HistoryRecord;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::backup::{ExistingBackup, newest_full, tip};
 
-use super::origin::{BackupOrigin, lower_half};
+use super::origin::BackupOrigin;
+use super::record;
 use crate::cluster_view::Peer;
 use crate::history::segments::{LogPoint, Segments};
 use crate::target::{ListedObject, find};
@@ -48,8 +53,8 @@ pub(crate) enum Continuation {
     Known { branch: u64, is_final: bool },
     /// The member has no branch yet. `taken` are the ids in the target.
     First { taken: BTreeSet<u64> },
-    /// The member's branch now ends with this backup of another cluster.
-    Forked { foreign: String },
+    /// The member's branch now ends with the backup `foreign` of another cluster.
+    Forked { branch: u64, foreign: String },
 }
 
 /// The facts that a member has recorded about its earlier backups.
@@ -72,6 +77,10 @@ pub(crate) struct Evidence<'a> {
     pub(crate) members: &'a [Peer],
     /// The members' data directories, as an origin names them.
     pub(crate) directories: &'a [u32],
+    /// The same, with those of former members.
+    pub(crate) known_directories: &'a [u32],
+    /// `None` if the cluster has no record, or if this member has forked and has yet to renew the ID.
+    pub(crate) history: Option<&'a HistoryRecord>,
     pub(crate) state: RecordedState<'a>,
     pub(crate) objects: &'a [ListedObject],
     pub(crate) segments: &'a Segments,
@@ -82,6 +91,33 @@ pub(crate) struct Evidence<'a> {
 impl Evidence<'_> {
     /// Decides which branch this member continues. `all` has the backups of every branch with this cluster's id.
     pub(crate) fn continuation(&self, all: &[ExistingBackup]) -> Continuation {
+        let Some(history) = self.history else { return self.infer(all) };
+        let recorded = Continuation::Known { branch: history.id, is_final: true };
+
+        if let Some(newest) = tip(&of_branch(all, history.id)) {
+            if self.has_forked_from(newest) {
+                return Continuation::Forked { branch: history.id, foreign: newest.id.clone() };
+            }
+            return recorded;
+        }
+        if !record::may_have_older_backups(history) {
+            return recorded;
+        }
+
+        match self.infer(all) {
+            Continuation::Known { branch, .. } if of_branch(all, branch).is_empty() => recorded,
+            Continuation::First { .. } => recorded,
+            older @ (Continuation::Known { .. } | Continuation::Forked { .. }) => older,
+        }
+    }
+
+    /// Returns true if the branch that ends with `newest` is known to have entries that this member's Raft log lacks.
+    fn has_forked_from(&self, newest: &ExistingBackup) -> bool {
+        self.relation(newest, Barrier::ReadIndex) == Relation::Foreign || self.has_foreign_tail(newest)
+    }
+
+    /// Infers this member's branch from the listing and from the member's own records.
+    fn infer(&self, all: &[ExistingBackup]) -> Continuation {
         let recorded = self.state.branch;
         let branches: BTreeSet<u64> = all.iter().map(|backup| backup.branch).collect();
 
@@ -92,7 +128,7 @@ impl Evidence<'_> {
             if (self.state.has_left)(branch) {
                 continue;
             }
-            let backups: Vec<ExistingBackup> = all.iter().filter(|backup| backup.branch == branch).cloned().collect();
+            let backups = of_branch(all, branch);
             let Some(full) = newest_full(&backups) else { continue };
             let Some(newest) = tip(&backups) else { continue };
 
@@ -108,12 +144,10 @@ impl Evidence<'_> {
         if let Some(best) = best {
             return Continuation::Known { branch: best.branch, is_final: best.is_named };
         }
-        if let Some(foreign) = foreign_backup {
-            return Continuation::Forked { foreign };
-        }
-        match recorded {
-            Some(branch) => Continuation::Known { branch, is_final: true },
-            None => Continuation::First { taken: branches },
+        match (recorded, foreign_backup) {
+            (Some(branch), Some(foreign)) => Continuation::Forked { branch, foreign },
+            (Some(branch), None) => Continuation::Known { branch, is_final: true },
+            (None, _) => Continuation::First { taken: branches },
         }
     }
 
@@ -126,14 +160,12 @@ impl Evidence<'_> {
             Some(_) => false,
             None => self.may_adopt(full, newest),
         };
+        if is_presumed_own {
+            return !self.has_forked_from(newest);
+        }
 
         // Other branches need no read index: they count only if the spool has their last entry.
-        let barrier = if is_presumed_own { Barrier::ReadIndex } else { Barrier::None };
-        let relation = self.relation(newest, barrier);
-        if relation != Relation::Own && !is_presumed_own {
-            return false;
-        }
-        !self.has_foreign_tail(newest) && relation != Relation::Foreign
+        self.relation(newest, Barrier::None) == Relation::Own && !self.has_foreign_tail(newest)
     }
 
     /// Returns the origin of a listed backup, or `None` if an older build took it.
@@ -156,7 +188,7 @@ impl Evidence<'_> {
     /// `newest`. The backups must name a data directory of this cluster, unless an older build took them.
     fn may_adopt(&self, full: &ExistingBackup, newest: &ExistingBackup) -> bool {
         match self.origin_of(&newest.id) {
-            Some(origin) => self.directories.iter().any(|directory| origin.members.contains(directory)),
+            Some(origin) => self.known_directories.iter().any(|directory| origin.members.contains(directory)),
             None => (self.state.shares_log_with)(&full.id),
         }
     }
@@ -181,7 +213,8 @@ impl Evidence<'_> {
         // In a cluster of one member, only a copy of its data directory can have taken the backup.
         let is_alone = self.members.len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.directories);
-        let is_suspect = self.state.is_forced || (is_of_copy && self.state.branch.is_some());
+        let may_be_of_dropped_member = self.state.is_forced && self.history.is_none();
+        let is_suspect = may_be_of_dropped_member || (is_of_copy && self.state.branch.is_some());
         let is_after_last_taken = self.state.last_taken.is_none_or(|(_, index)| backup.index > index);
         if is_suspect && is_after_last_taken { Relation::Foreign } else { Relation::Unknown }
     }
@@ -192,4 +225,8 @@ impl Evidence<'_> {
         let Some(last) = self.segments.last(newest.branch) else { return false };
         !last.is_covered_by(newest) && (self.compare)(last.end, Barrier::ReadIndex) == Relation::Foreign
     }
+}
+
+fn of_branch(all: &[ExistingBackup], branch: u64) -> Vec<ExistingBackup> {
+    all.iter().filter(|backup| backup.branch == branch).cloned().collect()
 }

@@ -54,6 +54,12 @@ impl Branches {
         line
     }
 
+    /// Returns the data directories that the backups of a branch and of its ancestors name, the youngest branch first.
+    pub(crate) fn directories_of_line(&self, id: u64) -> Vec<u32> {
+        let branches = self.line(id).into_iter().filter_map(|segment| self.get(segment.branch));
+        branches.flat_map(|branch| branch.directories.iter().copied()).collect()
+    }
+
     /// Returns true if `ancestor` is the parent of the branch `child`, or an earlier branch of its line.
     pub(crate) fn descends_from(&self, child: u64, ancestor: u64) -> bool {
         self.line(child).iter().skip(1).any(|segment| segment.branch == ancestor)
@@ -137,7 +143,7 @@ impl Branches {
     pub fn summary(&self, id: u64) -> Option<BackupCluster> {
         let branch = self.get(id)?;
         Some(BackupCluster {
-            id: self.name_of(branch),
+            id: self.released_id(branch),
             history: id,
             member_names: branch.names.shown.clone(),
             member_count: branch.names.count,
@@ -151,17 +157,22 @@ impl Branches {
 
     /// Returns a parent as the API shows it. The id 0 stands for a snapshot file.
     fn parent_summary(&self, parent: Parent) -> BackupParent {
-        let id = match parent.branch {
-            Some(id) => self.get(id).map_or(id, |listed| self.name_of(listed)),
-            None => 0,
-        };
-        BackupParent { id, revision: parent.revision }
+        let history = parent.branch.unwrap_or(0);
+        let id = self.get(history).map_or(history, |listed| self.released_id(listed));
+        BackupParent { id, revision: parent.revision, history }
     }
 
-    /// Returns the value of `--restore-cluster` for a branch, followed by its description in parentheses.
+    /// Returns the field `id` of a branch in the API and in JSON. That is the id of its cluster, or its history ID if
+    /// several branches have that cluster id. `--restore-cluster` takes both, and people see only the history ID.
+    fn released_id(&self, own: &Branch) -> u64 {
+        let branches_of_cluster = self.iter().filter(|other| other.cluster == own.cluster).count();
+        if branches_of_cluster > 1 { own.id } else { own.cluster }
+    }
+
+    /// Returns the history ID of a branch, followed by its description in parentheses.
     pub fn label(&self, id: u64) -> String {
         match self.summary(id) {
-            Some(cluster) => format!("{:x} ({})", cluster.id, describe_cluster(&cluster)),
+            Some(cluster) => format!("{id:x} ({})", describe_cluster(&cluster)),
             None => format!("{id:x}"),
         }
     }
@@ -183,8 +194,10 @@ pub fn describe_cluster(cluster: &BackupCluster) -> String {
 
     let parent = match parent {
         None => String::new(),
-        Some(BackupParent { id: 0, revision }) => format!("; came from a snapshot of revision {revision}"),
-        Some(BackupParent { id, revision }) => format!("; came from cluster {id:x} at revision {revision}"),
+        Some(BackupParent { id: 0, revision, .. }) => format!("; came from a snapshot of revision {revision}"),
+        // A member of an older build does not report the parent's history ID.
+        Some(BackupParent { id, revision, history: 0 }) => format!("; came from cluster {id:x} at revision {revision}"),
+        Some(BackupParent { history, revision, .. }) => format!("; came from {history:x} at revision {revision}"),
     };
     format!("{members}; {} to {}, up to revision {last_revision}{parent}", date::text(*first_ms), date::text(*last_ms))
 }

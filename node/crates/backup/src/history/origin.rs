@@ -9,7 +9,7 @@
 //! ```
 //!
 //! `k` is the digest of the [recipients](crate::format::Keys). A full backup also names its [`Bootstrap`], such as
-//! `+f3c1e90ab+e1a2b3c4d5e6`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
+//! `+f3c1e90ab+e1a2b3c4d5e6` and perhaps `+o`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
 //! those. Increments leave them out, since some targets put the format and the base into a file name.
 //!
 //! A backup without an origin belongs to the branch of its chain. A chain without one belongs to that of its
@@ -18,6 +18,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+pub(crate) use kuorum_member::history::lower_half;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::ExistingBackup;
 
@@ -29,11 +30,13 @@ use crate::target::ObjectMeta;
 const FULL_MEMBERS_MAX: usize = 7;
 const WITH_PARENT_MEMBERS_MAX: usize = 3;
 const INCREMENT_MEMBERS_MAX: usize = 4;
+/// [`Bootstrap::supersedes_ms`] takes the place of this many members.
+const SUPERSEDES_MEMBERS: usize = 2;
 
 /// The record in a backup of where it comes from.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct BackupOrigin {
-    /// The branch's id: a random number that all members of the cluster converge on.
+    /// The branch's id: the [history ID](super::record) of the cluster.
     pub(crate) branch: u64,
     /// The checksum of the last change in the backup, see [`crate::spool::SpoolEnd::last_checksum`].
     pub(crate) last_checksum: Option<u32>,
@@ -52,6 +55,8 @@ pub(crate) struct Bootstrap {
     pub(crate) beginning: Beginning,
     /// The Unix time of the history's first backup, in milliseconds.
     pub(crate) began_ms: u64,
+    /// An operator has chosen this branch over all others that wrote last at this Unix time or before.
+    pub(crate) supersedes_ms: Option<u64>,
 }
 
 /// The way in which a cluster came to be. If its backups disagree, the last variant counts.
@@ -82,7 +87,7 @@ impl Bootstrap {
         let initial_member = hex_numbers(format, 'f').next()?;
         for beginning in [Beginning::Restored, Beginning::Bootstrapped, Beginning::Accepted] {
             if let Some(began_ms) = first_number(format, beginning.prefix()) {
-                return Some(Self { initial_member, beginning, began_ms });
+                return Some(Self { initial_member, beginning, began_ms, supersedes_ms: first_number(format, 'o') });
             }
         }
         None
@@ -105,11 +110,14 @@ impl BackupOrigin {
     /// Returns the members that fit into a format. If there are more, the checksum chooses the first one, so that a few
     /// backups together name them all.
     fn named_members(&self) -> impl Iterator<Item = &u32> {
-        let members_max = match (self.parent, self.bootstrap) {
+        let mut members_max = match (self.parent, self.bootstrap) {
             (Some(_), _) => WITH_PARENT_MEMBERS_MAX,
             (None, Some(_)) => FULL_MEMBERS_MAX,
             (None, None) => INCREMENT_MEMBERS_MAX,
         };
+        if self.bootstrap.is_some_and(|bootstrap| bootstrap.supersedes_ms.is_some()) {
+            members_max -= SUPERSEDES_MEMBERS;
+        }
 
         let count = self.members.len();
         let first = if count > members_max { self.last_checksum.unwrap_or(0) as usize % count } else { 0 };
@@ -120,12 +128,6 @@ impl BackupOrigin {
 /// Returns the 32-bit hexadecimal numbers in a format that have this prefix. Other values are skipped.
 fn hex_numbers(format: &str, prefix: char) -> impl Iterator<Item = u32> {
     values(format, prefix).filter_map(|value| u32::from_str_radix(value, 16).ok())
-}
-
-/// Returns the lower 32 bits of a random id or a hash. That is its short form in the origin of a backup.
-#[expect(clippy::cast_possible_truncation, reason = "half of a random number is enough")]
-pub(crate) fn lower_half(number: u64) -> u32 {
-    number as u32
 }
 
 impl fmt::Display for BackupOrigin {
@@ -141,8 +143,11 @@ impl fmt::Display for BackupOrigin {
         if let Some(parent) = self.parent {
             write!(f, "+p{parent}")?;
         }
-        if let Some(Bootstrap { initial_member, beginning, began_ms }) = self.bootstrap {
+        if let Some(Bootstrap { initial_member, beginning, began_ms, supersedes_ms }) = self.bootstrap {
             write!(f, "+f{initial_member:x}+{}{began_ms:x}", beginning.prefix())?;
+            if let Some(supersedes_ms) = supersedes_ms {
+                write!(f, "+o{supersedes_ms:x}")?;
+            }
         }
         Ok(())
     }
@@ -250,7 +255,12 @@ mod tests {
 
     #[test]
     fn an_origin_round_trips_through_a_format() {
-        let bootstrap = Some(Bootstrap { initial_member: 0xe, beginning: Beginning::Accepted, began_ms: 1 << 40 });
+        let bootstrap = Some(Bootstrap {
+            initial_member: 0xe,
+            beginning: Beginning::Accepted,
+            began_ms: 1 << 40,
+            supersedes_ms: Some(5),
+        });
         let origin = BackupOrigin {
             branch: u64::MAX,
             last_checksum: Some(0xa),
@@ -275,11 +285,19 @@ mod tests {
             bootstrap,
             parent: None,
         };
-        let bootstrap = Bootstrap { initial_member: u32::MAX, beginning: Beginning::Bootstrapped, began_ms: 1 << 41 };
+        let bootstrap = Bootstrap {
+            initial_member: u32::MAX,
+            beginning: Beginning::Bootstrapped,
+            began_ms: 1 << 41,
+            supersedes_ms: None,
+        };
+        let superseding = Some(Bootstrap { supersedes_ms: Some(1 << 41), ..bootstrap });
         let parent = Some(Parent { branch: Some(u64::MAX), revision, bump: revision.unsigned_abs() });
         let restored = BackupOrigin { parent, ..origin(u32::MAX, Some(bootstrap)) };
         for (id, format, base) in [
             (&full, format!("etcd-snapshot{restored}"), ""),
+            (&full, format!("etcd-snapshot{}", BackupOrigin { bootstrap: superseding, ..restored.clone() }), ""),
+            (&full, format!("etcd-snapshot{}", origin(u32::MAX, superseding)), ""),
             (&full, format!("etcd-snapshot{}", origin(u32::MAX, Some(bootstrap))), ""),
             (&increment, format!("{}{}", crate::increment::FORMAT, origin(u32::MAX, None)), &increment),
         ] {

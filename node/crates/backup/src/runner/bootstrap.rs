@@ -6,6 +6,8 @@
 
 use kuorum_base::clock::date;
 use kuorum_base::{error, info, warn};
+use kuorum_member::history::lower_half;
+use kuorum_proto::kuorum::v1::ClusterBeginning;
 use kuorum_snapshot::bump;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::{ClusterId, MemberId};
@@ -13,9 +15,10 @@ use kuorum_state::cluster::{ClusterId, MemberId};
 use super::BackupRunner;
 use crate::context::Context;
 use crate::history::listing::complete_backups;
-use crate::history::origin::{Beginning, Bootstrap, lower_half};
+use crate::history::origin::{Beginning, Bootstrap};
+use crate::history::record::{self, Founding};
 use crate::history::{Branch, Branches};
-use crate::status::ListedCluster;
+use crate::status::{EarlierBackups, ListedCluster};
 use crate::survey::{OwnBackups, Verifiers};
 use crate::target::Target;
 
@@ -30,6 +33,8 @@ pub(super) struct OwnBootstrap {
     /// True if a restore would mistake another cluster or another target for the successor of this one. The next backup
     /// ends that.
     pub(super) is_overshadowed: bool,
+    /// The Unix time at which another cluster last wrote to the target, if a restore can't choose between the two.
+    shared_until_ms: Option<u64>,
     has_reported_reuse: bool,
     verifiers: Verifiers,
 }
@@ -41,6 +46,14 @@ impl OwnBootstrap {
             bootstrap.beginning = Beginning::Accepted;
         }
     }
+
+    /// Lets the next full backup record that an operator has chosen this cluster over the others that have written at
+    /// the same time. Returns false if there is no such cluster.
+    pub(super) fn supersede_others(&mut self) -> bool {
+        let (Some(bootstrap), Some(until_ms)) = (&mut self.bootstrap, self.shared_until_ms) else { return false };
+        bootstrap.supersedes_ms = bootstrap.supersedes_ms.max(Some(until_ms));
+        true
+    }
 }
 
 impl BackupRunner {
@@ -49,7 +62,8 @@ impl BackupRunner {
     pub(super) fn find_parent(&mut self, branches: &Branches) {
         // A member that joined later knows the parent only from the backups.
         let listed = branches.get(self.listing.branch).and_then(|own| own.parent);
-        self.own_bootstrap.parent = listed.or(self.forced_parent()).or(self.deps.settings.restored_from);
+        let recorded = self.deps.history().and_then(|history| record::parent_of(&history));
+        self.own_bootstrap.parent = listed.or(self.forced_parent()).or(self.deps.settings.restored_from).or(recorded);
 
         if let Some(highest) = branches.reused_revision(self.listing.branch)
             && !self.own_bootstrap.has_reported_reuse
@@ -85,27 +99,27 @@ impl BackupRunner {
     pub(super) fn find_bootstrap(&mut self, target: &mut dyn Target, branches: &Branches) {
         let Self { deps, listing, own_bootstrap, state, .. } = self;
 
-        let mut directories = deps.members();
+        let mut directories = deps.known_directories();
         if let Some(fork) = state.forced_fork() {
             // The backups may name only members that the forced start has dropped.
             directories.extend(fork.point.directories.iter().copied().map(lower_half));
         }
-        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, listing.branch);
+        let record = deps.history().unwrap_or_default();
+        let own_branches = [&[listing.branch][..], &record.earlier_ids].concat();
+        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, &own_branches);
+        let own = branches.get(listing.branch);
         let bootstrap = Bootstrap {
             initial_member: deps.settings.initial_members.first(),
             beginning: history.beginning.unwrap_or_else(|| deps.beginning()),
             began_ms: history.began_ms.unwrap_or_else(|| branches.next_beginning_ms(deps.unix_ms())),
+            supersedes_ms: own.and_then(|own| own.supersedes_ms),
         };
         own_bootstrap.bootstrap = Some(bootstrap);
 
         // If another cluster writes to the same target, a restore must name this one.
         own_bootstrap.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());
-        let mut shared_as = None;
-        if let Some(own) = branches.get(listing.branch)
-            && (own_bootstrap.is_overshadowed || branches.overlapping(own, deps.unix_ms()).next().is_some())
-        {
-            shared_as = Some(branches.name_of(own));
-        }
+        own_bootstrap.shared_until_ms = own.and_then(|own| branches.shared_until_ms(own, deps.unix_ms()));
+        let shared_as = own_bootstrap.shared_until_ms.map(|_| listing.branch);
         deps.handle.update(|status| status.shared_as = shared_as);
 
         let earlier = branches.earlier_than(&history);
@@ -119,25 +133,36 @@ impl BackupRunner {
             }
             Beginning::Restored | Beginning::Accepted => Vec::new(),
         };
-        deps.publish_earlier_history(branches.likeliest(own_earlier).map(OwnBackups::of));
+        let is_proven = record.beginning() != ClusterBeginning::Unknown;
+        let end = branches.likeliest(own_earlier).map(OwnBackups::of);
+        deps.publish_earlier_history(end.map(|end| EarlierBackups { end, is_proven }));
     }
 }
 
 impl Context {
     /// Publishes the backups of an earlier history that this cluster does not continue. Logs when the report begins or
     /// ends.
-    fn publish_earlier_history(&self, abandoned: Option<OwnBackups>) {
+    fn publish_earlier_history(&self, abandoned: Option<EarlierBackups>) {
         let previous = self.handle.set_earlier_history(abandoned);
-        match (previous, abandoned) {
-            (None, Some(backups)) => error!(
+        if previous.map(|earlier| earlier.is_proven) == abandoned.map(|earlier| earlier.is_proven) {
+            return;
+        }
+
+        match abandoned {
+            Some(EarlierBackups { end: backups, is_proven: true }) => error!(
                 "this cluster was bootstrapped again, and does not have the data in its own earlier backups: run \
                  `kuorum status` to see how to restore them",
                 "backup-revision" = backups.revision,
                 "backup-time" = date::exact(backups.taken_ms),
                 revision = self.env.revision().0
             ),
-            (Some(_), None) => info!("the backups of an earlier history are no longer reported"),
-            (None, None) | (Some(_), Some(_)) => {}
+            Some(EarlierBackups { end: backups, is_proven: false }) => warn!(
+                "the backup target has earlier backups of this cluster that its present backups do not continue: see \
+                 `kuorum status`",
+                "backup-revision" = backups.revision,
+                revision = self.env.revision().0
+            ),
+            None => info!("the backups of an earlier history are no longer reported"),
         }
     }
 
@@ -151,9 +176,29 @@ impl Context {
         branch.parent.is_some() && bump::extra_of(ClusterId(branch.cluster), self.settings.cluster_id).is_some()
     }
 
-    /// Returns whether this cluster was bootstrapped or restored. Only a bootstrapped cluster has the id that follows
-    /// from its initial members alone.
+    /// Returns how the cluster began, by its history record, or else by the way in which this member was made.
+    pub(super) fn recorded_beginning(&self) -> ClusterBeginning {
+        let recorded = self.history().map(|record| record.beginning());
+        match recorded {
+            Some(ClusterBeginning::Unknown) | None => {
+                self.settings.founding.map_or(ClusterBeginning::Unknown, Founding::beginning)
+            }
+            Some(known) => known,
+        }
+    }
+
+    /// Returns whether this cluster began empty, or with data.
     fn beginning(&self) -> Beginning {
+        match self.recorded_beginning() {
+            ClusterBeginning::Bootstrap => Beginning::Bootstrapped,
+            ClusterBeginning::Restore | ClusterBeginning::Takeover => Beginning::Restored,
+            ClusterBeginning::Unknown => self.inferred_beginning(),
+        }
+    }
+
+    /// Infers the beginning of a cluster that an older release has made. Only a bootstrapped cluster has the id that
+    /// follows from its initial members alone.
+    fn inferred_beginning(&self) -> Beginning {
         let members: Vec<MemberId> = self.env.members().iter().map(|member| member.id).collect();
         let cluster_id = self.settings.cluster_id;
         if cluster_id == self.settings.initial_members.cluster() || cluster_id == ClusterId::of(&members) {

@@ -1,6 +1,7 @@
 //! Finds and records the [branch](crate::history) that this member's backups belong to.
 
 use kuorum_base::warn;
+use kuorum_member::history::lower_half;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_wal::Index;
 
@@ -8,7 +9,9 @@ use super::BackupRunner;
 use crate::context::Context;
 use crate::history::Branches;
 use crate::history::continuation::{Barrier, Continuation, Evidence, RecordedState, Relation};
-use crate::history::origin::{BackupOrigin, lower_half};
+use crate::history::listing::complete_backups;
+use crate::history::origin::BackupOrigin;
+use crate::history::record::Renewal;
 use crate::history::segments::LogPoint;
 use crate::state::{ForcePoint, Fork, LaterWrites};
 use crate::writer::BackupError;
@@ -20,13 +23,44 @@ impl BackupRunner {
         if self.state.must_fork() {
             self.fork(all)?;
         }
-        let deps = &self.deps;
-        deps.handle.update(|status| status.later_writes = self.state.later_writes());
+        self.deps.handle.update(|status| status.later_writes = self.state.later_writes());
+        self.record_history();
 
+        let mut continuation = self.continuation(all);
+        if self.has_history_changed() {
+            // The comparison has waited for a read index, and this member has caught up with a new history ID.
+            continuation = self.continuation(all);
+        }
+
+        let branch = match continuation {
+            Continuation::Known { branch, is_final: false } => return Ok(branch),
+            Continuation::Known { branch, is_final: true } => branch,
+            Continuation::First { taken } => {
+                // Members that take their first backups at the same time must choose the same id.
+                return Ok(match self.deps.data_dirs().first() {
+                    Some(first) if !taken.contains(first) => *first,
+                    Some(_) | None => self.deps.env.random(),
+                });
+            }
+            Continuation::Forked { branch, foreign } => return self.leave_branch(all, branch, &foreign),
+        };
+
+        self.state.set_branch(branch)?;
+        Ok(branch)
+    }
+
+    /// Gathers the evidence, and returns the branch that follows from it. Remembers the history ID that it has used.
+    fn continuation(&mut self, all: &[ExistingBackup]) -> Continuation {
+        let history = self.settled_history();
+        self.listing.history_id = history.as_ref().map(|record| record.id);
+
+        let deps = &self.deps;
         let evidence = Evidence {
             member: deps.settings.member_id,
             members: &deps.env.members(),
             directories: &deps.members(),
+            known_directories: &deps.known_directories(),
+            history: history.as_ref(),
             state: RecordedState {
                 branch: self.state.branch(),
                 is_forced: self.state.is_forced(),
@@ -38,36 +72,36 @@ impl BackupRunner {
             segments: &self.listing.segments,
             compare: &|end, barrier| deps.compare_with_log(end, barrier),
         };
-        let branch = match evidence.continuation(all) {
-            Continuation::Known { branch, is_final: false } => return Ok(branch),
-            Continuation::Known { branch, is_final: true } => branch,
-            Continuation::First { taken } => {
-                // Members that take their first backups at the same time must choose the same id.
-                return Ok(match deps.data_dirs().first() {
-                    Some(first) if !taken.contains(first) => *first,
-                    Some(_) | None => deps.env.random(),
-                });
-            }
-            Continuation::Forked { foreign } => {
-                warn!(
-                    "the newest backup is of another cluster with the same id; backups continue as a new history",
-                    id = foreign.as_str()
-                );
-                if let Some(previous) = self.state.branch() {
-                    self.record_later_writes(all, previous, |_| true)?;
-                }
-                self.deps.env.random()
-            }
-        };
+        evidence.continuation(all)
+    }
 
+    /// Leaves a branch that ends with the backup `foreign` of another Raft log. Returns the id of the new branch.
+    fn leave_branch(&mut self, all: &[ExistingBackup], left: u64, foreign: &str) -> Result<u64, BackupError> {
+        warn!(
+            "the newest backup is of another cluster with the same id; backups continue as a new history",
+            id = foreign
+        );
+        self.record_later_writes(all, left, |_| true)?;
+
+        let replaces = self.listing.history_id;
+        let mut branch = self.deps.env.random();
+        self.state.set_renewal(Renewal { id: branch, replaces: replaces.or(Some(left)) })?;
         self.state.set_branch(branch)?;
+
+        // Another member may have been the first to renew the ID.
+        self.record_history();
+        if let Some(record) = self.settled_history().filter(|record| Some(record.id) != replaces) {
+            branch = record.id;
+            self.listing.history_id = Some(branch);
+            self.state.set_branch(branch)?;
+        }
         Ok(branch)
     }
 
     /// Starts a separate line of backups, after a rollback of the data directory or `--force-new-cluster`. Reports the
     /// writes that only the earlier backups have.
     fn fork(&mut self, all: &[ExistingBackup]) -> std::io::Result<()> {
-        let child = self.deps.env.random();
+        let child = self.draw_renewal()?;
         if let Some(point) = self.state.force_point().cloned() {
             self.record_forced_fork(all, point, child)?;
         } else if let Some(previous) = self.state.branch() {
@@ -75,6 +109,34 @@ impl BackupRunner {
             self.record_later_writes(all, previous, |end| end > wal_end)?;
         }
         self.state.fork(child, all)
+    }
+
+    /// Reports the writes that a restore of the newest state has missed, because its source did not have them and this
+    /// member's target does. A member looks for them once, and only before its cluster has a backup there.
+    pub(super) fn compare_with_parent(&mut self) -> std::io::Result<()> {
+        let Some(restored) = self.deps.history().and_then(|record| record.restored) else { return Ok(()) };
+        if self.state.has_compared_parent() {
+            return Ok(());
+        }
+
+        if let Some(parent) = restored.history
+            && restored.was_newest_wanted
+            && self.listing.newest.is_none()
+        {
+            let of_parent = complete_backups(&self.listing.objects, Some(parent));
+            if self.end_of(&of_parent, parent).is_some_and(|(_, revision)| revision > restored.revision) {
+                self.record_later_writes(&of_parent, parent, |_| true)?;
+            }
+        }
+        self.state.set_parent_compared()
+    }
+
+    /// Returns the last Raft index and the last revision in the backups and tail segments of a branch.
+    fn end_of(&self, all: &[ExistingBackup], branch: u64) -> Option<(u64, i64)> {
+        let backups = all.iter().filter(|backup| backup.branch == branch);
+        let backups_end = backups.map(|backup| (backup.index, backup.revision)).max();
+        let tail_end = self.listing.segments.last(branch).map(|last| (last.end.index, last.revision));
+        backups_end.max(tail_end)
     }
 
     /// Records the branch that a forced start has left for the branch `child`, and the writes that stay behind. Does
@@ -85,14 +147,15 @@ impl BackupRunner {
         if parent.is_none() {
             // A standby may have been cut off before it listed any backup.
             let directories: Vec<u32> = point.directories.iter().copied().map(lower_half).collect();
-            let related = branches.iter().filter(|branch| branch.has_any_of(&directories));
+            let related = branches.iter().filter(|branch| branch.id != child && branch.has_any_of(&directories));
             parent = related.max_by_key(|branch| branch.first_ms());
         }
         let Some(parent) = parent else { return Ok(()) };
         self.record_later_writes(all, parent.id, |end| end.get() > point.index)?;
 
         // An operator who undoes a failover gives up the writes of the second site.
-        let descendants = branches.iter().filter(|other| branches.descends_from(other.id, parent.id));
+        let descendants =
+            branches.iter().filter(|other| other.id != child && branches.descends_from(other.id, parent.id));
         if let Some(newest) = descendants.max_by_key(|descendant| descendant.newest.taken_ms) {
             self.record_later_writes(all, newest.id, |_| true)?;
         }
@@ -108,10 +171,7 @@ impl BackupRunner {
         branch: u64,
         is_missing: impl Fn(Index) -> bool,
     ) -> std::io::Result<()> {
-        let backups = all.iter().filter(|backup| backup.branch == branch);
-        let backups_end = backups.map(|backup| (backup.index, backup.revision)).max();
-        let tail_end = self.listing.segments.last(branch).map(|last| (last.end.index, last.revision));
-        let Some((index, revision)) = backups_end.max(tail_end) else { return Ok(()) };
+        let Some((index, revision)) = self.end_of(all, branch) else { return Ok(()) };
         if !is_missing(Index::new(index)) {
             return Ok(());
         }

@@ -166,13 +166,14 @@ impl TargetRecord {
         let target = TargetCatalog { id: self.target.id, chains, since_version };
 
         if !is_unchanged {
-            let command = BackupCatalogCommand { expected_version: current.version, target: Some(target.clone()) };
+            let command =
+                BackupCatalogCommand { expected_version: current.version, target: Some(target.clone()), history: None };
             if is_replicated(deps) {
                 deps.env.change_catalog(command)?;
             } else {
                 self.change_local(command);
             }
-            self.seen = Arc::new(BackupCatalog { version: next_version, targets: vec![target.clone()] });
+            self.seen = Arc::new(BackupCatalog { version: next_version, targets: vec![target.clone()], history: None });
         }
         self.target = target;
         Ok(())

@@ -41,6 +41,8 @@ pub(super) struct Listing {
     pub(super) backups: Vec<ExistingBackup>,
     /// The last backup of the newest chain.
     pub(super) newest: Option<ExistingBackup>,
+    /// The history ID by which the branch was chosen. `None` if it was chosen without the cluster's record.
+    pub(super) history_id: Option<u64>,
     /// When the target was last listed. `None` before the first listing.
     pub(super) listed_ms: Option<u64>,
     /// When to list the target again.

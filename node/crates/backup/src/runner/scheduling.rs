@@ -2,6 +2,7 @@
 //! and whose turn it is, and acts on it.
 
 use kuorum_policy::jobs::backup_plan::{FailureStreak, PlanInput};
+use kuorum_proto::kuorum::v1::ClusterBeginning;
 use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
 
@@ -81,7 +82,8 @@ impl BackupRunner {
         }
         self.look_out_for_other_side();
 
-        let is_outdated = has_new_settings || may_have_consent || self.record.has_new_chain(&self.deps);
+        let has_new_backups = self.record.has_new_chain(&self.deps) || self.has_history_changed();
+        let is_outdated = has_new_settings || may_have_consent || has_new_backups;
         if self.now_ms() < self.listing.list_at_ms && !is_outdated {
             return Ok(());
         }
@@ -189,8 +191,17 @@ impl BackupRunner {
             // The flags stand in for a plugin that fails, but not for one that is still being compiled.
             plan.action = BackupAction::Nothing;
         }
+        if self.awaits_first_backup_after_restore() {
+            // A restored schedule may be hours from its next full backup, and no write can be backed up before one.
+            plan.action = BackupAction::Full;
+        }
         plan.delete = self.allowed_deletions(rule, &plan.delete);
         plan
+    }
+
+    /// Returns true if the cluster began with a restore, and has no backup in the target.
+    fn awaits_first_backup_after_restore(&self) -> bool {
+        self.listing.backups.is_empty() && self.deps.recorded_beginning() == ClusterBeginning::Restore
     }
 
     /// Gathers the facts that decide which backup is due, and whose turn it is.

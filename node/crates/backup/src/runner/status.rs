@@ -58,8 +58,20 @@ impl BackupRunner {
         chosen: &mut ChosenTarget,
         request: &BackupRequest,
     ) -> Result<(TakenBackup, u32), BackupError> {
+        let gives_up_later_writes = request.consent.loss && self.state.later_writes().is_some();
         let released = self.list_with_consent(chosen, request.consent)?;
-        let taken = self.take_now(chosen, request)?;
+
+        // Only a full backup can record the operator's choice.
+        let mut wants_full = request.is_full;
+        if request.consent.new_history {
+            self.own_bootstrap.accept();
+            wants_full = true;
+        }
+        if request.consent.new_history || gives_up_later_writes {
+            wants_full |= self.own_bootstrap.supersede_others();
+        }
+
+        let taken = self.take_now(chosen, if wants_full { Kind::Full } else { Kind::Increment })?;
         let taken = self.check_listed(chosen, taken)?;
         Ok((taken, released))
     }
@@ -103,17 +115,12 @@ impl BackupRunner {
     /// Takes the backup that an operator asks for: an incremental one, unless a full one is wanted or needed. Returns
     /// the newest backup in place of an increment if this member took it seconds ago, it can be built on, and it has
     /// all changes.
-    fn take_now(&mut self, chosen: &mut ChosenTarget, request: &BackupRequest) -> Result<TakenBackup, BackupError> {
+    fn take_now(&mut self, chosen: &mut ChosenTarget, wanted: Kind) -> Result<TakenBackup, BackupError> {
         // An entry that was just acknowledged may not be in the spool yet.
         self.deps.env.collect();
-        if request.consent.new_history {
-            self.own_bootstrap.accept();
-        }
 
-        // Only a full backup can record that the new history is accepted.
-        let wants_full = request.is_full || request.consent.new_history;
         let newest = match &self.listing.newest {
-            Some(newest) if !wants_full => newest.clone(),
+            Some(newest) if wanted == Kind::Increment => newest.clone(),
             Some(_) | None => return self.take(&mut *chosen.target, Kind::Full),
         };
 

@@ -335,6 +335,9 @@ impl BackupRunner {
 
     /// Records that a backup is about to be written.
     fn record_begun(&mut self, backup: &BackupRef) -> Result<(), BackupError> {
+        if self.has_history_changed() && self.deps.history().is_some_and(|record| record.id != self.listing.branch) {
+            return Err(BackupError::new("the cluster has just got a new history ID: the next backup will have it"));
+        }
         self.state.set_branch(self.listing.branch)?;
         Ok(self.state.begin(backup, self.clocks.retention.time_ms)?)
     }

@@ -133,11 +133,11 @@ pub(crate) fn inherit_history(dir: &MemberDir, peers: &[Peer]) -> Result<(), Fil
     let of_own_cluster = reported.filter(|history| history.cluster.0 == metadata.cluster_id);
     let Some(agreed) = History::agreed(of_own_cluster) else { return Ok(()) };
 
-    let History { cluster, directories, forced_out, last_force, .. } = agreed;
+    let History { cluster, directories, forced_out, last_force, ancestry, .. } = agreed;
     if !forced_out.is_empty() {
         dir.write(Marker::ForcedOut, serde_json::to_vec(&forced_out).expect("ids are always JSON"))?;
     }
-    save_history(dir, metadata.data_dir, &History { directories, last_force, ..History::new(cluster) })
+    save_history(dir, metadata.data_dir, &History { directories, last_force, ancestry, ..History::new(cluster) })
 }
 
 /// Records that a forced start drops all members except `own`, without their consent. They may have writes that this

@@ -1,7 +1,9 @@
 //! A cluster as its backups see it: a log of committed entries, and members that apply it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kuorum_backup::Founding;
 use kuorum_proto::kuorum::v1::BackupCatalog;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
@@ -32,6 +34,9 @@ pub(super) struct Entry {
 pub(super) struct Member {
     pub(super) id: MemberId,
     pub(super) data_dir: u64,
+    /// The data directories that the cluster had had when this one was made.
+    pub(super) known_directories: Vec<u64>,
+    pub(super) founding: Option<Founding>,
     pub(super) applied: u64,
     /// The entries up to this one came in a Raft snapshot.
     pub(super) snapshot_index: u64,
@@ -78,6 +83,8 @@ impl Member {
         Self {
             id,
             data_dir,
+            known_directories: Vec::new(),
+            founding: None,
             applied,
             snapshot_index: applied,
             disk: Disk::default(),
@@ -108,6 +115,12 @@ impl Member {
 impl Cluster {
     pub(super) fn committed(&self) -> u64 {
         self.log.len() as u64 - 1
+    }
+
+    /// The data directories that its members have, or know of.
+    pub(super) fn directories(&self) -> Vec<u64> {
+        let known = self.members.iter().flat_map(|member| member.known_directories.iter().chain([&member.data_dir]));
+        Vec::from_iter(BTreeSet::from_iter(known.copied()))
     }
 
     pub(super) fn entry(&self, index: u64) -> &Entry {

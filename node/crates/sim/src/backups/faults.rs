@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kuorum_backup::{BackupRequest, Consent, ListedReach, RestorePoint};
+use kuorum_backup::{BackupRequest, Consent, Founding, ListedReach, RestorePoint};
 use kuorum_state::cluster::{ClusterId, MemberId};
 use parking_lot::Mutex;
 
@@ -75,15 +75,18 @@ impl State {
         let production = self.clusters.get(self.production);
         let key = production.map_or(self.params.encrypts.then_some(0), |cluster| cluster.members[0].key);
         let bucket = production.map_or(0, |cluster| cluster.bucket);
-        let bootstrapped = ClusterId::of(&self.initial_members());
+        let initial_members = self.initial_members();
+        let bootstrapped = ClusterId::of(&initial_members);
         let id = restored.map_or(bootstrapped, |content| {
             bootstrapped.restored([content.revision.unsigned_abs(), content.digest, 0])
         });
         let content = restored.unwrap_or(Content::EMPTY);
         self.contents.insert(content);
         let first = Entry { change: None, committed_ms: self.now_ms, content, catalog: Arc::default() };
-        let members =
-            self.initial_members().into_iter().map(|id| Member::new(id, self.random.next(), 1, key)).collect();
+        let founding = if restored.is_some() { Founding::Restore(None) } else { Founding::Bootstrap };
+        let founding = self.params.history_from_ms.filter(|from_ms| self.now_ms >= *from_ms).map(|_| founding);
+        let member = |id| Member { founding, ..Member::new(id, self.random.next(), 1, key) };
+        let members = initial_members.into_iter().map(member).collect();
         let is_spared = self.params.call_fault_permille == 0 && self.now_ms >= self.buckets[bucket].down_until_ms;
         Cluster {
             id,
@@ -102,7 +105,8 @@ impl State {
         let original = &self.clusters[seat.cluster];
         let member = &original.members[seat.member];
         let log = (0..=member.applied).map(|index| original.entry(index).clone()).collect();
-        let copy = Member { disk: member.disk.copy(), cut_off_until_ms: 0, ..*member };
+        let known_directories = original.directories();
+        let copy = Member { disk: member.disk.copy(), known_directories, cut_off_until_ms: 0, ..*member };
         Cluster { log, members: vec![copy], twin: None, is_spared: false, ..*original }
     }
 
@@ -249,9 +253,12 @@ impl World {
         self.take_down(seat, 10_000);
         let mut state = self.state();
         let (data_dir, committed) = (state.random.next(), state.clusters[seat.cluster].committed());
+        // A member that joins learns the former data directories from its peers, unless those run an old build.
+        let is_told = state.random.permille(500);
+        let known_directories = if is_told { state.clusters[seat.cluster].directories() } else { Vec::new() };
         let member = state.member_at(seat);
-        *member =
-            Member { down_until_ms: member.down_until_ms, ..Member::new(member.id, data_dir, committed, member.key) };
+        let new = Member::new(member.id, data_dir, committed, member.key);
+        *member = Member { down_until_ms: member.down_until_ms, known_directories, ..new };
         state.count("fault: a member is rebuilt");
     }
 

@@ -86,6 +86,8 @@ impl World {
             schedule: params.schedule,
             tail_interval_ms: params.tail_interval_ms,
             restored_from: None,
+            founding: member.founding,
+            known_directories: member.known_directories.clone(),
             has_restore_flag: false,
             initial_members: state.initial_members().into(),
             wal_end: Index::new(member.applied),
@@ -287,6 +289,11 @@ impl Environment for Host {
     fn catalog(&self) -> Option<Arc<BackupCatalog>> {
         let is_replicated = self.world.state().params.replicates_catalog;
         is_replicated.then(|| self.read(|cluster, applied, _| Arc::clone(&cluster.entry(applied).catalog)))
+    }
+
+    fn may_record_history(&self) -> bool {
+        let state = self.world.state();
+        state.params.history_from_ms.is_some_and(|from_ms| state.now_ms >= from_ms)
     }
 
     fn change_catalog(&self, command: BackupCatalogCommand) -> Result<(), Refusal> {

@@ -71,6 +71,8 @@ pub enum Feature {
     /// A member with peers keeps random-looking medium values in value files too. An older build would take them to be
     /// in its tables.
     MediumValues,
+    /// The catalog of backups has the cluster's history record.
+    HistoryRecord,
 }
 
 impl Feature {
@@ -109,6 +111,7 @@ impl Feature {
             Self::PluginState => (Level(10), "a plugin that keeps a state or reads the members"),
             Self::ReplacedPolicies => (Level(10), "holding the history after a change of the compaction policy"),
             Self::MediumValues => (Level(11), "a store with medium values in value files"),
+            Self::HistoryRecord => (Level(12), "a replicated history ID"),
         }
     }
 }
@@ -125,7 +128,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(11);
+    pub const MAX: Self = Self(12);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

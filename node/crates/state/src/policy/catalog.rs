@@ -1,5 +1,5 @@
-//! The replicated catalog of the backups that should exist. Members change it by compare-and-swap, and apply only
-//! stores it.
+//! The replicated catalog of the backups that should exist, with the ID of the history that they belong to. Members
+//! change it by compare-and-swap, and apply only stores it.
 //!
 //! No snapshot or backup has it, since a restored cluster begins a history of its own.
 
@@ -27,12 +27,21 @@ impl Catalog {
     /// Applies a command, and returns the new record. `None` if the catalog has another version.
     pub fn change(&self, command: BackupCatalogCommand) -> Option<Vec<u8>> {
         let mut shared = self.0.lock();
-        let target = command.target.filter(|_| shared.version == command.expected_version)?;
+        let BackupCatalogCommand { expected_version, target, history } = command;
+        if shared.version != expected_version || (target.is_none() && history.is_none()) {
+            return None;
+        }
+
         let catalog = Arc::make_mut(&mut shared);
         catalog.version += 1;
-        catalog.targets.retain(|other| other.id != target.id);
-        catalog.targets.push(target);
-        catalog.targets.drain(..catalog.targets.len().saturating_sub(TARGETS_MAX));
+        if let Some(target) = target {
+            catalog.targets.retain(|other| other.id != target.id);
+            catalog.targets.push(target);
+            catalog.targets.drain(..catalog.targets.len().saturating_sub(TARGETS_MAX));
+        }
+        if history.is_some() {
+            catalog.history = history;
+        }
         Some(catalog.encode_to_vec())
     }
 

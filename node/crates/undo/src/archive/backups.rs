@@ -197,7 +197,7 @@ impl<'a> ArchiveReader<'a> {
     /// Adds the target's name to a refusal. If there are several branches, it also names the live cluster's branch.
     fn no_route_error(&self, listing: &Listing, refusal: &anyhow::Error) -> anyhow::Error {
         let from = self.request.from.display();
-        if listing.inventory.cluster_names().len() > 1
+        if listing.inventory.history_ids().len() > 1
             && let Some(cluster) = self.request.live_cluster
             && let Some(live) = backups_hint::live_branch(cluster, &listing.inventory)
         {
@@ -349,7 +349,7 @@ fn fallback_full(inventory: &Inventory, point_in_time: PointInTime) -> Option<&E
     if let PointInTime::Revision(revision) = point_in_time {
         return inventory.full_after(revision);
     }
-    if inventory.cluster_names().len() != 1 {
+    if inventory.history_ids().len() != 1 {
         return None;
     }
 

@@ -143,11 +143,11 @@ impl<'a> ArchivedChanges<'a> {
     /// Returns the value of `--cluster` that selects these backups. `None` if there are no others to choose from.
     pub(crate) fn cluster_name(&self) -> Option<u64> {
         let Kind::Backups(backups) = &self.0 else { return None };
-        let names = backups.listing.inventory.cluster_names();
-        if names.len() < 2 {
+        let history_ids = backups.listing.inventory.history_ids();
+        if history_ids.len() < 2 {
             return None;
         }
-        names.get(&backups.line[0].branch).copied()
+        history_ids.get(&backups.line[0].branch).copied()
     }
 
     /// Returns the cluster that most likely has the writes before this history, where the backups name no parent.

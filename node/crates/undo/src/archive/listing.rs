@@ -34,8 +34,8 @@ impl Listing {
             Err(refusal) => self.explain_refusal(refusal.text, point_in_time),
         };
 
-        let listed = self.inventory.cluster_names();
-        let others = self.cluster_choices(|branch| !listed.contains_key(&branch));
+        let listed = self.inventory.history_ids();
+        let others = self.cluster_choices(|branch| !listed.contains(&branch));
         if !others.is_empty() {
             message = format!("{message}; for the backups of another cluster, give --cluster {others}");
         }
@@ -95,7 +95,7 @@ impl Listing {
 
     /// Lists the values of `--cluster` for the wanted branches, each with its members and times, joined by "or".
     pub(super) fn cluster_choices(&self, is_wanted: impl Fn(u64) -> bool) -> String {
-        let wanted = self.all.cluster_names().into_keys().filter(|branch| is_wanted(*branch));
+        let wanted = self.all.history_ids().into_iter().filter(|branch| is_wanted(*branch));
         let labels: Vec<String> = wanted.map(|branch| self.all.all_branches.label(branch)).collect();
         labels.join(" or ")
     }

@@ -106,7 +106,7 @@ pub(super) fn read(
         text += &format!(" Earlier writes are in older backups. Read those too: {next}");
     }
     if has_read_all && let Some(earlier) = history.predecessor() {
-        let command = line.with("--cluster", format!("{:x}", earlier.id));
+        let command = line.with("--cluster", format!("{:x}", earlier.history));
         let described = describe_cluster(&earlier);
         text += &format!(" An earlier cluster has backups here ({described}). Read those too: {command}");
         next = Some(command);

@@ -88,11 +88,9 @@ impl Reading<'_> {
     fn flags_for(&self, end: &ExistingBackup) -> String {
         let flag_style = self.request.flag_style;
         let mut flags = format!("{} {}", flag_style.flag("revision"), end.revision);
-        let cluster_names = self.inventory.cluster_names();
-        if cluster_names.len() > 1
-            && let Some(name) = cluster_names.get(&end.branch)
-        {
-            flags = format!("{flags} {} {name:x}", flag_style.flag("cluster"));
+        let history_ids = self.inventory.history_ids();
+        if history_ids.len() > 1 && history_ids.contains(&end.branch) {
+            flags = format!("{flags} {} {:x}", flag_style.flag("cluster"), end.branch);
         }
         flags
     }

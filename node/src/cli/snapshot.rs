@@ -125,7 +125,7 @@ pub(super) struct RestoreArgs {
     /// Point-in-time restore from backups: the store at a time, such as 2026-12-19T18:20:00Z or '10m ago'.
     #[arg(long = "restore-time", alias = "time")]
     time: Option<OsString>,
-    /// The cluster to restore, if several share the target. See `kuorum backup list`.
+    /// The history ID of the cluster to restore, if several share the target. See `kuorum backup list`.
     #[arg(long = "restore-cluster", alias = "cluster", value_name = "ID")]
     cluster: Option<OsString>,
     /// The age secret key, for encrypted backups.
@@ -273,6 +273,12 @@ fn restore(arguments: &RestoreArgs) -> Result<RestoreSummary> {
 
     for line in &restored.report() {
         super::say(line);
+    }
+    if restored.parent.leaves_watchers_stale() {
+        super::say(
+            "Clients that used the cluster before will not notice this restore, so their watches will miss events. \
+             Restart those clients, or restore again with --notify-clients",
+        );
     }
     if options.has_automatic_bump && from.file.is_file() && !restore_input::is_plugin(&from.file) {
         super::say(

@@ -234,7 +234,7 @@ pub(crate) fn find_for_leader(remedies: &Remedies<'_>, report: &MemberReport) ->
     problems
 }
 
-/// Returns a note if a restore has paused the notices of an enforced plugin.
+/// Returns a warning if a restore has paused the notices of an enforced plugin.
 fn find_paused_notices(remedies: &Remedies<'_>, policy: &PolicyStatus) -> Option<Problem> {
     if !policy.are_notices_paused {
         return None;
@@ -244,7 +244,7 @@ fn find_paused_notices(remedies: &Remedies<'_>, policy: &PolicyStatus) -> Option
     let text =
         format!("enforces the plugin {name}, but its notices are paused since the restore, so its webhook gets none");
     let resume = remedies.command(Command::Plugin { action: PluginAction::Activate(Some(policy.revision)), name });
-    Some(problem(Note, ProblemCode::NoticesPaused, text, format!("unless this is a rehearsal, run {resume}")))
+    Some(problem(Warning, ProblemCode::NoticesPaused, text, format!("unless this is a rehearsal, run {resume}")))
 }
 
 /// Returns a note if this plugin has replaced another compaction policy, and still keeps what that one would keep.

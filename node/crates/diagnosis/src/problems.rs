@@ -18,7 +18,8 @@ use crate::quorum::{any_member_serves_reads, has_quorum, voters};
 use crate::remedies::Remedies;
 use crate::state_json::{state_of, states_of};
 use crate::{
-    alarm_problems, backup_lag, backup_problems, leader_priority, member_problems, quorum_loss, standby, states,
+    alarm_problems, backup_lag, backup_problems, leader_priority, member_problems, quorum_loss, restore_problems,
+    standby, states,
 };
 
 /// Returns all problems of a status, the worst first.
@@ -61,6 +62,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
     problems.extend(standby::find_bootstrap_risk(remedies));
     problems.extend(backup_problems::find_for_cluster(remedies));
     problems.extend(backup_lag::find(remedies));
+    problems.extend(restore_problems::find(remedies));
     problems.extend(find_unfinished_upgrade(remedies));
 
     problems.sort_by_key(|problem| (Reverse(problem.severity), ProblemCode::of(problem)));

@@ -172,8 +172,14 @@ impl<'a> ModeChange<'a> {
     /// Previews the change, makes it, and returns when it is in force.
     async fn make(&self, connection: &mut MemberConnection, request: Request) -> Result<()> {
         // Switching off must not wait for members. Without them, the member that is asked checks who is ready.
-        let enforces = matches!(&request, Request::SetMode(set) if set.mode() == PluginMode::Enforce);
-        let members = if self.run.dry_run || enforces { self.members(connection).await? } else { Vec::new() };
+        let activated = match &request {
+            Request::SetMode(set) if set.mode() == PluginMode::Enforce => Some(set.revision),
+            _ => None,
+        };
+        // Activating the enforced revision only resumes its notices.
+        let is_enforced = self.plugin().and_then(enforced).is_some_and(|current| Some(current.number) == activated);
+        let needs_members = (self.run.dry_run || activated.is_some()) && !is_enforced;
+        let members = if needs_members { self.members(connection).await? } else { Vec::new() };
         let after =
             foresee(self.plugin(), request.clone().into(), self.before.epoch, &members).map_err(anyhow::Error::msg)?;
         let subjects = Vec::from_iter(self.subject(&request, after.as_ref()));

@@ -170,6 +170,9 @@ pub(super) async fn inspect(connection: &mut MemberConnection, output: OutputFor
         let StoredPluginState { kind, json, revision, at_ms, .. } = state;
         output::line(&format!("{kind} state, from revision {revision} at {}: {json}", date::text(*at_ms)));
     }
+    if let Some(off) = &plugin.switched_off {
+        output::line(&format!("a restore has switched revision {} off, because {}", off.revision, off.reason));
+    }
     if plugin.are_notices_paused {
         output::line("notices are paused after a restore: to resume them, activate the plugin again");
     }

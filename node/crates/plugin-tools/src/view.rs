@@ -42,6 +42,7 @@ pub(super) fn plugin(plugin: &Plugin, statuses: &[PluginStanding]) -> Value {
         "previous": slot(&plugin.previous),
         "states": plugin.states.iter().map(state).collect::<Vec<_>>(),
         "are_notices_paused": plugin.are_notices_paused,
+        "is_off_since_restore": plugin.switched_off.is_some(),
         "changes": plugin.changes.iter().map(change).collect::<Vec<_>>(),
         "backup_failures": backup_failures.map(backup_failure).collect::<Vec<_>>(),
     })

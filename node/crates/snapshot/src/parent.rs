@@ -21,6 +21,12 @@ impl Parent {
         self.revision.saturating_add_unsigned(self.bump)
     }
 
+    /// Returns true if a client may resume a watch of the parent on the child without an error. The child then uses the
+    /// parent's later revisions again. A store at revision 1 has never had a key.
+    pub fn leaves_watchers_stale(self) -> bool {
+        self.bump == 0 && self.revision > 1
+    }
+
     /// Parses the text that `Display` writes. `None` if its revision or its bump is invalid.
     pub fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split('-').collect();

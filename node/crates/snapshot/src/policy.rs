@@ -285,8 +285,8 @@ impl CarriedPolicy {
         let mut report = self.report(state);
         for revision in &mut report.revisions {
             revision.decide_mode(store, state)?;
-            if revision.off_reason.is_some() {
-                self.saved.switch_off(&revision.name, revision.number);
+            if let Some(reason) = revision.off_reason {
+                self.saved.switch_off(&revision.name, revision.number, reason);
             }
             if revision.are_notices_paused {
                 self.saved.pause_notices(&revision.name);

@@ -58,11 +58,22 @@ pub struct RestoreSource {
     is_hash_pending: bool,
     /// True if etcd has run on the data, although the file may not show it.
     pub(crate) is_policy_stale: bool,
-    /// The branch of backups that it reads. `None` for a snapshot.
-    pub branch: Option<u64>,
+    /// The backups that it reads. `None` for a snapshot.
+    pub backups: Option<SourceBackups>,
     /// The highest revision of any cluster whose backups are in the same target.
     pub highest_revision: i64,
     extra_bump: Option<ExtraBump>,
+}
+
+/// The facts that a listing gives about the backups that a restore reads.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SourceBackups {
+    /// Their history ID.
+    pub branch: u64,
+    /// The data directories that they and the backups of their ancestors name.
+    pub directories: Vec<u32>,
+    /// The date of the newest backup or tail segment of any cluster in the same target.
+    pub latest_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -156,6 +167,8 @@ pub struct RestoreSummary {
     pub verified_revision: Revision,
     /// The state that was restored, before any bump.
     pub parent: Parent,
+    /// The revision of the newest write in the snapshot or the full backup.
+    pub newest_write: Revision,
     /// The Unix time of the restored state. Only backups record it.
     pub at_ms: Option<u64>,
     /// True if the backups may be missing some of what happened between that revision and the next.
@@ -263,7 +276,7 @@ impl RestoreSource {
             skips_policy: false,
             is_hash_pending: false,
             is_policy_stale: false,
-            branch: None,
+            backups: None,
             highest_revision: 0,
             extra_bump: None,
         })
@@ -278,6 +291,14 @@ impl RestoreSource {
     pub fn member_ids(&self) -> Result<Vec<MemberId>, RestoreError> {
         let records = self.buckets.records(etcd::MEMBERS)?;
         Ok(records.iter().filter_map(|(key, _)| etcd::parse_member_key(key)).collect())
+    }
+
+    /// Returns the ids of the members that the file's cluster has had, including those that it has removed.
+    pub fn former_member_ids(&self) -> Result<Vec<MemberId>, RestoreError> {
+        let mut ids = self.member_ids()?;
+        let removed = self.buckets.records(etcd::MEMBERS_REMOVED)?;
+        ids.extend(removed.iter().filter_map(|(key, _)| etcd::parse_member_key(key)));
+        Ok(ids)
     }
 
     /// Returns the file's compacted revision, before any replay. -1 where nothing was compacted.
@@ -457,6 +478,7 @@ impl RestoreSource {
         if needs_hash {
             hash = current_hash(store, Some(hash)).map_err(hash_error)?;
         }
+        let branch = self.backups.map(|backups| backups.branch);
         Ok(RestoreSummary {
             revision: store.revision(),
             compacted: store.compacted(),
@@ -465,7 +487,8 @@ impl RestoreSource {
             cluster_id,
             base_cluster_id,
             verified_revision: reached.verified_revision,
-            parent: Parent { branch: self.branch, revision: reached.revision.0, bump: bump + extra },
+            parent: Parent { branch, revision: reached.revision.0, bump: bump + extra },
+            newest_write: written,
             at_ms: reached.at_ms,
             is_partial: reached.is_partial,
             passed_over: reached.passed_over,

@@ -104,7 +104,7 @@ pub(crate) async fn set_mode(
     caller: Arc<Caller>,
     request: PluginSetModeRequest,
 ) -> Result<PluginChangeResponse> {
-    let PluginSetModeRequest { name, mode, mut revision, expected_policy_epoch, allow_missing_members } = request;
+    let PluginSetModeRequest { name, mode, mut revision, expected_policy_epoch, mut allow_missing_members } = request;
     if mode == i32::from(PluginMode::Shadow) && revision == 0 {
         authorization::confirm_root(&node, &caller).await?;
         let plugin = find_plugin(&node, &name)?;
@@ -116,7 +116,14 @@ pub(crate) async fn set_mode(
     if mode != i32::from(PluginMode::Off) {
         let Plugin { candidate, current, .. } = node.plugins.get(&name).unwrap_or_default();
         let is_named = |found: &PluginRevision| revision == 0 || found.number == revision;
-        check_level(&node, [candidate, current].into_iter().flatten().find(is_named)).await?;
+        let named = [candidate, current].into_iter().flatten().find(is_named);
+        let is_enforced = named.as_ref().is_some_and(|named| named.mode() == PluginMode::Enforce);
+        if is_enforced && mode == i32::from(PluginMode::Enforce) {
+            // This only resumes the notices that a restore has paused, which needs no other member.
+            allow_missing_members = true;
+            await_own_preparation(&node, &name).await;
+        }
+        check_level(&node, named).await?;
     }
     let set_mode = PluginSetMode {
         name: name.clone(),
@@ -129,6 +136,17 @@ pub(crate) async fn set_mode(
     };
     let (_, policy_epoch) = propose_logged(&node, Change::SetMode(set_mode), &caller).await?;
     Ok(PluginChangeResponse { policy_epoch, plugin: node.plugins.get(&name) })
+}
+
+/// Waits until this member has acknowledged the current revision of a plugin, as it does soon after a restore. At the
+/// deadline, apply refuses the change and names the member.
+async fn await_own_preparation(node: &Node, name: &str) {
+    let mut changes = node.plugins_changed.clone();
+    let is_prepared = |_: &()| {
+        let current = node.plugins.get(name).and_then(|plugin| plugin.current);
+        current.is_none_or(|current| current.acks.iter().any(|ack| ack.member_id == node.header_fields.member_id.0))
+    };
+    tokio::time::timeout(Duration::from_millis(LOAD_WAIT_MS), changes.wait_for(is_prepared)).await.ok();
 }
 
 pub(crate) async fn rollback(

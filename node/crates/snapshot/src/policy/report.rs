@@ -81,8 +81,9 @@ impl RevisionReport {
     /// Decides whether an active revision is switched off or has its notices paused, and records that in `self`. Reads
     /// its component from the new store.
     ///
-    /// A compaction plugin stays on. It deletes only history of the restored copy, and the built-in schedule that would
-    /// replace it may keep less. Notices pause, since this may be a rehearsal. Only a target has other outside effects.
+    /// Compaction plugins and backup schedules stay on. They delete only history and backups of the new cluster, and
+    /// the flags that would replace them may keep less. This may be a rehearsal, so notices pause, and a backup target
+    /// is switched off. No other plugin has an effect outside of the cluster.
     pub(super) fn decide_mode(&mut self, store: &Store, state: PolicyState) -> Result<(), StorageError> {
         if self.saved_mode == PluginMode::Off {
             return Ok(());
@@ -97,12 +98,11 @@ impl RevisionReport {
         if scope.declares(PolicyKind::BackupTarget) {
             self.off_reason = Some("it writes and deletes backups");
             self.was_target = self.saved_mode == PluginMode::Enforce;
-        } else if scope.declares(PolicyKind::BackupSchedule) {
-            self.off_reason = Some("it may delete backups");
         } else if state != PolicyState::Current {
             self.off_reason = Some("it may be out of date");
         } else {
-            let has_notices = scope.declares(PolicyKind::Compaction) || scope.declares(PolicyKind::Quota);
+            let periodic_kinds = [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::BackupSchedule];
+            let has_notices = periodic_kinds.into_iter().any(|kind| scope.declares(kind));
             self.are_notices_paused = has_notices && self.has_http_grants;
         }
         Ok(())

@@ -311,7 +311,7 @@ impl RegistryState {
 
     fn set_mode(&mut self, set_mode: &PluginSetMode, members: &[Member], changed: &mut AppliedChange) -> Result<()> {
         let mode = PluginMode::try_from(set_mode.mode).map_err(|_| PluginChangeError::UnknownMode(set_mode.mode))?;
-        let mut plugin = Plugin { displaced: None, ..self.plugin(&set_mode.name)? };
+        let mut plugin = Plugin { displaced: None, switched_off: None, ..self.plugin(&set_mode.name)? };
         check_epoch(set_mode.expected_policy_epoch, changed.epoch)?;
         if mode == PluginMode::Off && set_mode.revision == 0 {
             let slots = [&mut plugin.current, &mut plugin.candidate];

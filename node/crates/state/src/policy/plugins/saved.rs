@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use kuorum_proto::kuorum::v1::{
     Plugin, PluginAcknowledge, PluginCommand, PluginComponent, PluginLoad, PluginMode, PluginRevision, QuotaAlarm,
-    QuotaCommand, QuotaDecision, QuotaState, plugin_command, quota_command,
+    QuotaCommand, QuotaDecision, QuotaState, SwitchedOff, plugin_command, quota_command,
 };
 use kuorum_store::mvcc::StoreExport;
 use kuorum_store::storage::{Record, StorageError};
@@ -179,11 +179,20 @@ impl SavedPolicy {
         self.drop_stale_decision();
     }
 
-    /// Switches a revision off.
-    pub fn switch_off(&mut self, name: &str, number: u64) {
-        let slots = self.registry.plugins.get_mut(name).map(|plugin| [&mut plugin.current, &mut plugin.candidate]);
-        let revisions = slots.into_iter().flatten().flatten();
-        revisions.filter(|revision| revision.number == number).for_each(|revision| revision.set_mode(PluginMode::Off));
+    /// Switches a revision off, and records that for the operator. `reason` says why.
+    pub fn switch_off(&mut self, name: &str, number: u64, reason: &str) {
+        let Some(plugin) = self.registry.plugins.get_mut(name) else { return };
+        for revision in [&mut plugin.current, &mut plugin.candidate].into_iter().flatten() {
+            if revision.number != number {
+                continue;
+            }
+            // The record names one revision, and an enforced one matters more than one in shadow mode.
+            if plugin.switched_off.is_none() || revision.mode() == PluginMode::Enforce {
+                let (name, reason) = (name.to_owned(), reason.to_owned());
+                plugin.switched_off = Some(SwitchedOff { name, revision: number, mode: revision.mode, reason });
+            }
+            revision.set_mode(PluginMode::Off);
+        }
         self.drop_stale_decision();
     }
 
@@ -363,7 +372,7 @@ mod tests {
         pair.copy.replay_quota(QuotaCommand { change: Some(quota_command::Change::Decide(decision)) });
         let kept = pair.copy.quota.decision.clone().unwrap();
         assert_eq!((kept.alarm(), kept.limits.len()), (QuotaAlarm::None, 1));
-        pair.copy.switch_off("a", 1);
+        pair.copy.switch_off("a", 1, "a test");
         assert_eq!(pair.copy.quota.decision, None);
     }
 

@@ -4,7 +4,7 @@
 //!
 //! - `follow` keeps a copy of a running etcd until it takes its place. `inherited_quota` keeps the headroom that etcd
 //!   had.
-//! - `bootstrap` raises the feature level of a new cluster, and `initial_policies` gives it its plugins.
+//! - `bootstrap` completes a new cluster, and `initial_policies` gives it its plugins.
 //! - `restore_target` runs the plugin that `--restore-from` names. `restart` starts a member anew in the same
 //!   process.
 //! - `handles` holds the handles that the threads share. `saved_logins` keeps tokens across a restart.
@@ -130,7 +130,10 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
         }
         None => follow::run(config, mvcc_limits, &security, &mut signals, &open)?,
     };
-    member_state.update(|state| state.data = Some(data.summary()));
+    member_state.update(|state| {
+        state.data = Some(data.summary());
+        state.restore_claim = data.dir.restore_claim(data.identity.cluster_id);
+    });
     progress::show(None);
     let config = &location.config;
     let data_dir_id = data.id;

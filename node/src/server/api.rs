@@ -99,6 +99,7 @@ pub(super) fn node(
                 commit: crate::COMMIT,
                 fence: handles.fence.clone(),
                 founder_level: handles.founder_level,
+                founding: handles.founding,
             },
             state: handles.member_state.clone(),
             lifecycle: Arc::clone(&handles.local),
@@ -156,6 +157,7 @@ pub(super) fn start(
     parts: ApiStartParts,
 ) -> std::io::Result<ApiServer> {
     let ApiStartParts { listeners, audit, data_dir_id, policies } = parts;
+    bootstrap::warn_of_stale_watchers(node, MemberDir::of(config).restored_from(node.header_fields.cluster_id));
     let options = rpc::RpcOptions::new(config, audit);
     let quota = InheritedQuota::find(MemberDir::of(config), node);
     let (server, opener) = rpc::serve(Arc::clone(node), listeners, handles.links.reply_router.clone(), &options)?;
@@ -190,6 +192,7 @@ fn publish_attributes(
     };
     let alone = matches!(&node.members.list()[..], [only] if only.id == node.header_fields.member_id);
     let checks = config.gates.initial_corrupt_check && !alone;
+    let is_forced = config.cluster.force_new;
     let publish = {
         let node = Arc::clone(node);
         move || {
@@ -224,6 +227,7 @@ fn publish_attributes(
                 comparison::check_before_serving(&node.own.lifecycle, node.own.tls.peers.clone());
             }
             bootstrap::raise_level(&node);
+            bootstrap::await_history_id(&node, is_forced);
             service::alarms::review_at_start(&node);
             saved_logins::settle(&node);
             // From the first request on, a signal must let calls in flight end, and flush the store.
@@ -234,12 +238,14 @@ fn publish_attributes(
             signals::report_ready();
         }
     };
-    if alone {
-        return publish();
-    }
-    let thread = std::thread::Builder::new().name("publish".into()).spawn(publish);
-    if let Err(error) = thread {
-        fatal!("a thread can't be started", error = error.to_string());
+    let thread = match std::thread::Builder::new().name("publish".into()).spawn(publish) {
+        Ok(thread) => thread,
+        Err(error) => fatal!("a thread can't be started", error = error.to_string()),
+    };
+    // A lone member serves before its start goes on. After a crash, the replay of its WAL may still add other members,
+    // and then it may wait for a quorum for ever.
+    while alone && node.members.count() == 1 && !thread.is_finished() {
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 

@@ -327,6 +327,7 @@ impl EtcdMirror<'_> {
         takeover::record_fingerprint(&MemberDir::of(&self.staged), database)?;
         let bytes = kuorum_snapshot::database_bytes(database).with_context(|| database.display().to_string())?;
         self.member_dir.write(Marker::FromEtcd, bytes.to_string())?;
+        self.member_dir.record_takeover(self.config)?;
         self.status.remove();
         let moving = DirMove::new(&self.staged, self.config);
         moving.begin()?;

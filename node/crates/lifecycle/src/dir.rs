@@ -16,6 +16,7 @@
 
 pub mod current;
 pub mod fence;
+mod founding;
 pub mod known_peers;
 mod pinning;
 mod rebuilding;
@@ -46,6 +47,7 @@ use kuorum_store::storage;
 use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::founding::RestoreRecord;
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;
 pub use self::set_aside::{CopyRecord, SetAside};

@@ -20,7 +20,7 @@ use std::thread;
 use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_member::flags::{identity_from_flags, level_max, log_options, members_from_flags, url_texts};
+use kuorum_member::flags::{identity_from_flags, log_options, members_from_flags, url_texts};
 use kuorum_member::history::{DirectoryId, History};
 use kuorum_member::member_state::DataSummary;
 use kuorum_raft::snapshot_transfer;
@@ -38,7 +38,7 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, Metadata, Recovered, Sna
 use self::fit::StoreFit;
 use crate::dir::current::{self, StoreInUse};
 use crate::dir::{self, Marker, MemberDir, fence, known_peers};
-use crate::error::{CorruptionError, FileError};
+use crate::error::CorruptionError;
 use crate::peers::members::is_known_here;
 use crate::recovery;
 
@@ -60,7 +60,7 @@ pub struct DataDir {
     pub applied: LastApplied,
     pub members: Members,
     pub fence: Fence,
-    /// The feature level at which this member meant to bootstrap its cluster. 0 if it is not an initial member.
+    /// The feature level at which this member meant to begin its cluster. 0 if it is not an initial member.
     pub founder_level: Level,
     /// Released when the process ends.
     pub lock: File,
@@ -115,7 +115,7 @@ impl DataDir {
         // A restore makes value files before the cluster has a level.
         let level_of_files = if store.has_value_files() { Feature::ValueFiles.level() } else { Level(0) };
         fence::cover_store(config, &fence, members.level().max(level_of_files))?;
-        let founder_level = bootstrap_level(config, &dir)?;
+        let founder_level = dir.founder_level(config)?;
 
         Ok(Self {
             dir,
@@ -192,27 +192,6 @@ impl DataDir {
             revision: self.store.revision().0,
         }
     }
-}
-
-/// Records that this member bootstraps a cluster, and at which feature level. Call it before the cluster's first
-/// entries are written.
-pub(crate) fn record_initial_member(config: &Config, dir: &MemberDir) -> Result<(), FileError> {
-    dir.write(Marker::InitialMember, level_max(config).to_record())
-}
-
-/// Returns the feature level at which this member meant to bootstrap its cluster, or 0 if it is not an initial member.
-/// Lowers the recorded level if it is above `--max-feature-level`.
-fn bootstrap_level(config: &Config, dir: &MemberDir) -> Result<Level, FileError> {
-    // Without a readable level, the operator must finalize the upgrade.
-    let record = dir.read(Marker::InitialMember)?;
-    let recorded = record.and_then(|record| Level::from_record(record.as_bytes())).unwrap_or_default();
-
-    let allowed = level_max(config);
-    if recorded > allowed {
-        // Otherwise a later start without --max-feature-level would finalize unasked.
-        record_initial_member(config, dir)?;
-    }
-    Ok(recorded.min(allowed))
 }
 
 /// Refuses a restored directory that was copied over a used one. Its store would be a mix of both.
@@ -344,7 +323,7 @@ fn begin_if_initial_member(config: &Config, dir: &MemberDir, log: &mut Log, reco
         return Ok(());
     }
 
-    record_initial_member(config, dir)?;
+    dir.record_initial_member(config)?;
     let bootstrapped = recovery::bootstrap_wal(log, &members_from_flags(config));
     let (entries, hard_state) = bootstrapped.with_context(|| dir.wal_dir().display().to_string())?;
     recovered.entries = entries;

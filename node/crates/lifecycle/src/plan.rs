@@ -9,6 +9,7 @@
 //! | excluded by `--force-new-cluster` elsewhere | wait; with `--force-new-cluster`, see `forcing` |
 //! | intact, and the other site has become the cluster | record that it was dropped |
 //! | removed from its cluster | leave; with `--auto-join`, rebuild if an operator has asked for it again |
+//! | intact or removed, of the cluster that the peers were restored from | with `--auto-join`, rebuild if this member is desired |
 //! | corrupt | rebuild, if the flags allow it and a cluster of the same history answers |
 //! | in conflict with a leader | rebuild, if the flags allow it and a quorum serves; wait while the other side runs; else serve |
 //! | unreadable | wait, and read again |
@@ -25,12 +26,14 @@
 //! - A *forced start* is a start with `--force-new-cluster`. It *drops* all other members.
 //! - A *poll* asks each peer URL once for its state.
 
+pub(crate) mod agreement;
 mod bootstrap;
 #[cfg(test)]
 mod bootstrap_tests;
 pub mod fencing;
 mod forced_bump;
 mod forcing;
+mod former_cluster;
 mod membership_status;
 mod rebuilding;
 mod situation;
@@ -158,6 +161,9 @@ pub fn needs_backups(directory: &Directory, flags: &Flags, peers: &[Peer]) -> bo
 /// Returns the next step of a starting member. The module comment has a table of the cases.
 pub fn plan(situation: &Situation<'_>) -> Plan {
     let plan = plan_by_directory(situation);
+    if let Some(wait_reason) = former_cluster::blocks_restore(situation, &plan) {
+        return Plan::Wait(wait_reason);
+    }
 
     // After a failover, only an operator brings a former voter back. If that voter joined by itself and failed again,
     // the second site would lose its quorum.
@@ -223,6 +229,10 @@ fn plan_with_intact_data(situation: &Situation<'_>, own: &OwnData) -> Plan {
         return forcing::plan(situation, own);
     }
 
+    if let Some(plan) = plan_beside_restored_cluster(situation, own) {
+        return plan;
+    }
+
     match membership(own, situation.peers) {
         MembershipStatus::Removed | MembershipStatus::Replaced if situation.flags.auto_join => {
             plan_after_removal(situation, own)
@@ -253,6 +263,10 @@ fn plan_after_move(situation: &Situation<'_>, own: &OwnData) -> Plan {
 fn plan_after_removal(situation: &Situation<'_>, own: &OwnData) -> Plan {
     let Situation { flags, peers, .. } = *situation;
 
+    if let Some(plan) = plan_beside_restored_cluster(situation, own) {
+        return plan;
+    }
+
     let is_wanted_again = flags.is_desired || membership(own, peers) == MembershipStatus::Replaced;
     if flags.joins_by_itself() && (is_wanted_again || is_enabled(Failpoint::RemovedMemberReturns)) {
         return rebuilding::plan(situation, Some(&own.history), format!("member {} was removed", own.member));
@@ -263,6 +277,35 @@ fn plan_after_removal(situation: &Situation<'_>, own: &OwnData) -> Plan {
         return Plan::Refuse(WaitReason::Removed(own.member));
     }
     Plan::Leave(own.member)
+}
+
+/// Plans to join a cluster that was restored from the cluster of this member's data, as when a scale-up finds the volume
+/// that a scale-down has left. The data is set aside. Returns `None` if the peers run no such cluster.
+///
+/// The operator has replaced this member's cluster by the restore, and has asked for this member in
+/// `--desired-members`. A member that the restored cluster lists has kept its data by mistake, and is not moved.
+fn plan_beside_restored_cluster(situation: &Situation<'_>, own: &OwnData) -> Option<Plan> {
+    let Situation { flags, peers, .. } = *situation;
+    if !flags.joins_by_itself() || !flags.is_desired {
+        return None;
+    }
+
+    let mut restored = running_peers(peers);
+    // Other former members may be in Raft too. As long as they have no quorum, they write nothing.
+    restored.retain(|peer| peer.cluster.has_quorum || peer.cluster.history.cluster != own.history.cluster);
+    let is_successor = |cluster: &ClusterView| {
+        let is_child = cluster.history.ancestry.as_ref().is_some_and(|from| from.includes(own.member, &own.history));
+        is_child && cluster.history.cluster != own.history.cluster && cluster.has_served && !cluster.lists_own_url
+    };
+    if restored.is_empty() || !restored.iter().all(|peer| is_successor(peer.cluster)) {
+        return None;
+    }
+
+    let reason = "the data is from before the cluster was restored".to_owned();
+    if let Some(shortage) = situation.shortage {
+        return Some(Plan::Wait(WaitReason::NoDiskSpace { finding: reason, shortage: shortage.clone() }));
+    }
+    Some(rebuilding::plan_join(peers, &restored, Some(reason)))
 }
 
 /// Plans for a member whose last process exited because its Raft log contradicted a leader's.

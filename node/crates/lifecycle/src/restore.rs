@@ -9,10 +9,12 @@
 //!
 //! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new
 //! cluster. All its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree.
-//! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. A takeover
-//! creates its member in the same way (see `takeover`).
+//! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. Backups may
+//! grow meanwhile, so members that restore their newest state agree on one (see `claim`). A takeover creates its member
+//! in the same way as a restore (see `takeover`).
 
 mod automatic_bump;
+mod claim;
 
 use std::fs;
 use std::path::Path;
@@ -20,15 +22,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+pub use kuorum_backup::PlannedRestore as Restored;
 use kuorum_backup::restore_input::{
-    InitialRaftState, RestoreInput, input_of, is_backups, is_plugin, keys_of, make_store, open_snapshot, request_of,
+    InitialRaftState, RestoreInput, input_of, is_plugin, keys_of, make_store, open_snapshot, request_of,
 };
-use kuorum_backup::{BackupPlace, BackupReader, FlagStyle, InitialMembers, Target};
-use kuorum_base::clock::date;
+use kuorum_backup::{BackupPlace, BackupReader, FlagStyle, InitialMembers, RestoreChoice, Target};
+use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options, RestoreConfig};
+use kuorum_config::{Config, Options, RestoreConfig, RestoreMoment};
 use kuorum_member::flags::check_can_bootstrap;
+use kuorum_member::history::{Ancestry, History};
+use kuorum_member::member_state::{RestoreClaim, SharedMemberState};
 use kuorum_member::takeover_layout;
+use kuorum_snapshot::parent::Parent;
 use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary};
 use kuorum_state::cluster::{ClusterId, Feature, RESTORED_TERM};
 use kuorum_store::storage;
@@ -36,9 +42,11 @@ use kuorum_wal::{Disk, FileDisk, Index, Log, LogError, LogOptions, Metadata};
 
 pub(crate) use self::automatic_bump::AutomaticBump;
 use self::automatic_bump::with_bump;
-use crate::dir::{self, DOWNLOAD, FirstStart, Marker, MemberDir, STORE_TEMPORARY, current, fence};
-use crate::open::record_initial_member;
+use crate::dir::{
+    self, DOWNLOAD, FirstStart, Marker, MemberDir, RestoreRecord, STORE_TEMPORARY, current, fence, known_peers,
+};
 use crate::plan::WaitReason;
+use crate::takeover::has_had_leader;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
@@ -48,24 +56,66 @@ const MARKER_TEMPORARY: &str = "restoring.tmp";
 /// Starts the plugin that a restore names, and calls [`download`] with it.
 pub type Download<'a> = dyn Fn(&RestoreConfig, &Path) -> Result<RestoreSource> + 'a;
 
-/// The state that a restore arrives at, without the extra revisions that pass earlier recoveries. The same source and
-/// the same flags give the same one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Restored {
-    pub cluster: ClusterId,
-    pub revision: i64,
-    /// The revision before any bump, if the source is a snapshot.
-    pub snapshot_revision: Option<i64>,
-}
-
 /// The conditions on a restore at a member's first start.
 #[derive(Clone, Copy)]
 pub(crate) struct FirstRestore<'a> {
+    pub(crate) options: &'a Options,
+    /// The member's published state, which the other initial members read.
+    pub(crate) state: &'a SharedMemberState,
     /// The cluster id that the other members use, if they are already running.
     pub(crate) running: Option<ClusterId>,
     pub(crate) bump: Option<AutomaticBump>,
-    /// Returns whether the restored cluster has existed before, and has taken writes since. The restore is then stale.
+    /// Returns whether the member's backup target has later writes of the restored cluster. The restore is then stale.
     pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
+}
+
+/// Why a restore at a member's first start has removed its data again.
+#[derive(Clone, Debug)]
+pub(crate) enum Undone {
+    /// This state is behind the member's own backups.
+    Stale(Restored),
+    /// Another initial member has restored another state of the same backups, and was first.
+    Superseded { cluster: ClusterId, ancestry: Option<Ancestry> },
+}
+
+/// What a restore knows of its source, apart from the data.
+#[derive(Clone)]
+struct SourceFacts {
+    choice: RestoreChoice,
+    /// `None` if the source's members can't be read.
+    ancestry: Option<Ancestry>,
+}
+
+impl SourceFacts {
+    fn of(from: &RestoreConfig, source: &RestoreSource) -> Self {
+        let Some(backups) = &source.backups else {
+            let ancestry = source.former_member_ids().ok().map(Ancestry::of_members);
+            return Self { choice: RestoreChoice::Snapshot, ancestry };
+        };
+
+        let choice = match (from.moment, from.cluster) {
+            (RestoreMoment::Newest, None) => RestoreChoice::Newest { latest_ms: backups.latest_ms },
+            (RestoreMoment::Newest, Some(_)) => RestoreChoice::NewestOfCluster,
+            (RestoreMoment::Revision(_) | RestoreMoment::Time(_), _) => RestoreChoice::PointInTime,
+        };
+        Self { choice, ancestry: Some(Ancestry::of_directories(backups.directories.clone())) }
+    }
+
+    /// Records in the new data directory where its data comes from. `data_dir_id` is the id in its WAL.
+    fn record(
+        &self,
+        dir: &MemberDir,
+        data_dir_id: u64,
+        summary: &RestoreSummary,
+        claim: Option<RestoreClaim>,
+    ) -> Result<()> {
+        let was_newest_wanted = matches!(self.choice, RestoreChoice::Newest { .. } | RestoreChoice::NewestOfCluster);
+        let record = RestoreRecord { parent: summary.parent, was_newest_wanted, claim };
+        dir.record_restored_state(summary.cluster_id, record)?;
+
+        let history = History { ancestry: self.ancestry.clone(), ..History::new(summary.cluster_id) };
+        Ok(known_peers::save_history(dir, data_dir_id, &history)?)
+    }
 }
 
 /// Restores a snapshot into the new data directory that `config` names. A failed restore leaves nothing behind.
@@ -79,7 +129,7 @@ pub fn into_new_dir(
 
     let source = open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), flag_style)?;
     let source = with_bump(source, config, AutomaticBump::of_command(options));
-    in_new_dir(config, |data_dir_id| make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id))
+    in_new_dir(config, |data_dir_id| make_marked(config, from, source, data_dir_id))
 }
 
 /// Restores the backups of a plugin into the new data directory that `config` names. A failed restore leaves nothing
@@ -96,7 +146,7 @@ pub fn download_into_new_dir(
         let download_dir = MemberDir::of(config).path().join(DOWNLOAD);
         let source = input_of(from, download(from, &download_dir)?);
         let source = with_bump(source, config, AutomaticBump::of_command(options));
-        make_marked(config, source, InitialRaftState::of_new_cluster(config), data_dir_id)
+        make_marked(config, from, source, data_dir_id)
     })
 }
 
@@ -243,17 +293,18 @@ pub(crate) fn check_marker_is_current(dir: &MemberDir) -> Result<()> {
 
 /// Restores the initial data of a new cluster's member into its locked, empty directory.
 ///
-/// Returns `None` if the member now has the data. Returns the restored state if `guards` finds it stale. The data is
-/// then removed again.
+/// Returns `None` if the member now has the data. Otherwise the data is removed again, and the result says why.
 pub(crate) fn at_first_start(
     config: &Config,
     from: &RestoreConfig,
     guards: FirstRestore<'_>,
     download: &Download<'_>,
-) -> Result<Option<Restored>> {
+) -> Result<Option<Undone>> {
     let dir = MemberDir::of(config);
     let initial = InitialRaftState::of_new_cluster(config);
-    let mut stale = None;
+    let began_ms = unix_ms();
+    let mut undone = None;
+    let mut final_claim = None;
 
     let outcome = attempt(&dir, |data_dir_id| {
         let source = if is_plugin(&from.file) {
@@ -262,39 +313,66 @@ pub(crate) fn at_first_start(
         } else {
             open_snapshot(from, Some(&InitialMembers::of(&config.cluster)), FlagStyle::Restore)?
         };
+        let facts = SourceFacts::of(from, &source.incoming);
         let summary = begin(config, with_bump(source, config, guards.bump), &initial)?;
 
-        if let Some(others) = guards.running
-            && others != summary.cluster_id
-        {
-            log_cluster_mismatch(summary.cluster_id, others);
-            bail!(WaitReason::OtherData { others, local: summary.cluster_id }.text(&dir.names()));
+        let parent = Parent { bump: from.bump_revision, ..summary.parent };
+        let planned = Restored { cluster: summary.base_cluster_id, parent, choice: facts.choice };
+        let own_claim = claim::of((config, guards.options), from, planned, &summary, began_ms);
+        undone = find_objection(config, guards, (planned, &summary), own_claim, &facts)?;
+        if undone.is_some() {
+            // The error only makes `attempt` remove the files. No user sees it.
+            bail!("the restored state is not used");
         }
 
-        let state = restored_state(from, &summary);
-        if (guards.is_stale)(state) {
-            // The error only makes `attempt` remove the files. No user sees it.
-            stale = Some(state);
-            bail!("the restored state is behind its own backups");
-        }
+        final_claim = own_claim.map(|claim| RestoreClaim { is_final: true, ..claim });
+        facts.record(&dir, data_dir_id, &summary, final_claim)?;
         finish(&dir, summary, &initial, data_dir_id)
     });
-    if stale.is_some() {
-        return Ok(stale);
-    }
 
+    // Other members may discard their state for a final claim, so it is published only once the data is durable.
+    guards.state.update(|state| state.restore_claim = final_claim.filter(|_| outcome.is_ok()));
+    if undone.is_some() {
+        return Ok(undone);
+    }
     log_restore(from, &outcome?);
     Ok(None)
 }
 
-/// Returns the cluster and the revision that a restore has arrived at, without the automatic bump.
-fn restored_state(from: &RestoreConfig, summary: &RestoreSummary) -> Restored {
-    let is_snapshot = !is_plugin(&from.file) && !is_backups(&from.file);
-    Restored {
-        cluster: summary.base_cluster_id,
-        revision: summary.parent.revision.saturating_add_unsigned(from.bump_revision),
-        snapshot_revision: is_snapshot.then_some(summary.parent.revision),
+/// Returns the reason why a restored state must not become the member's data, or `None` if it may.
+///
+/// # Errors
+/// If the other members run with other data, and this member may not join them.
+fn find_objection(
+    config: &Config,
+    guards: FirstRestore<'_>,
+    (planned, summary): (Restored, &RestoreSummary),
+    own_claim: Option<RestoreClaim>,
+    facts: &SourceFacts,
+) -> Result<Option<Undone>> {
+    if (guards.is_stale)(planned) {
+        return Ok(Some(Undone::Stale(planned)));
     }
+
+    if let Some(own_claim) = own_claim
+        && let Some(first) = claim::agree(config, guards.state, own_claim, summary.at_ms.unwrap_or(0))?
+    {
+        info!(
+            "the backups have changed while the members restored them; this member takes the state of the first member",
+            revision = first.revision,
+            "own-revision" = own_claim.revision
+        );
+        return Ok(Some(Undone::Superseded { cluster: first.cluster, ancestry: facts.ancestry.clone() }));
+    }
+
+    if let Some(others) = guards.running
+        && others != summary.cluster_id
+    {
+        log_cluster_mismatch(summary.cluster_id, others);
+        let names = MemberDir::of(config).names();
+        bail!(WaitReason::OtherData { others, local: summary.cluster_id }.text(&names));
+    }
+    Ok(None)
 }
 
 /// Logs what a first start has restored, and warns of anything that may be missing.
@@ -354,10 +432,28 @@ pub fn download(
     Ok(reader.restore(request, Some(&initial_members))?)
 }
 
-/// Creates the store and the WAL of a member that has neither.
-pub(crate) fn make(config: &Config, source: RestoreInput<'_>, initial: InitialRaftState) -> Result<RestoreSummary> {
-    let data_dir_id = mark(&MemberDir::of(config))?;
-    make_marked(config, source, initial, data_dir_id)
+/// Creates the store and the WAL of a member that has neither, from the data of an etcd member.
+pub(crate) fn of_etcd(config: &Config, source: RestoreInput<'_>, initial: InitialRaftState) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
+    let data_dir_id = mark(&dir)?;
+    dir.record_takeover(config)?;
+    let summary = begin(config, source, &initial)?;
+
+    if !has_had_leader(initial.applied, &initial.entries) {
+        let record = RestoreRecord { parent: parent_of_etcdutl(&summary), was_newest_wanted: false, claim: None };
+        dir.record_restored_state(summary.cluster_id, record)?;
+    }
+    finish(&dir, summary, &initial, data_dir_id)
+}
+
+/// Returns the state that `etcdutl snapshot restore` has restored. Its revision bump shows as a compaction at a revision
+/// after the newest write.
+fn parent_of_etcdutl(summary: &RestoreSummary) -> Parent {
+    let RestoreSummary { revision, compacted, newest_write, .. } = *summary;
+    if compacted == revision && newest_write < revision {
+        return Parent { branch: None, revision: newest_write.0, bump: revision.0.abs_diff(newest_write.0) };
+    }
+    Parent { branch: None, revision: revision.0, bump: 0 }
 }
 
 /// Records that a restore has begun. Returns the data directory id for the new WAL.
@@ -376,14 +472,19 @@ fn mark(dir: &MemberDir) -> Result<u64> {
     Ok(data_dir_id)
 }
 
-/// Creates the store and the WAL in a directory that [`mark`] has marked. Removes the marker at the end.
+/// Creates the store and the WAL of a new cluster's member, in a directory that [`mark`] has marked. Removes the marker
+/// at the end.
 fn make_marked(
     config: &Config,
+    from: &RestoreConfig,
     source: RestoreInput<'_>,
-    initial: InitialRaftState,
     data_dir_id: u64,
 ) -> Result<RestoreSummary> {
+    let dir = MemberDir::of(config);
+    let initial = InitialRaftState::of_new_cluster(config);
+    let facts = SourceFacts::of(from, &source.incoming);
     let restored = begin(config, source, &initial)?;
+    facts.record(&dir, data_dir_id, &restored, None)?;
 
     // Any build may be the first to start here, so one that does not know value files must be kept out. The fence holds
     // the lock until it is dropped, at the end of this function.
@@ -392,14 +493,14 @@ fn make_marked(
         fence::cover_store(config, fence, Feature::ValueFiles.level())?;
     }
 
-    finish(&MemberDir::of(config), restored, &initial, data_dir_id)
+    finish(&dir, restored, &initial, data_dir_id)
 }
 
 /// Builds the store from `source` under a temporary name. [`finish`] puts it into use.
 fn begin(config: &Config, source: RestoreInput<'_>, initial: &InitialRaftState) -> Result<RestoreSummary> {
     let dir = MemberDir::of(config);
     if initial.is_new_cluster {
-        record_initial_member(config, &dir)?;
+        dir.record_initial_member(config)?;
     }
     make_store(config, source, initial, dir.path())
 }
@@ -413,9 +514,6 @@ fn finish(
 ) -> Result<RestoreSummary> {
     if let Some(bytes) = restored.etcd_bytes {
         dir.write(Marker::FromEtcd, bytes.to_string())?;
-    }
-    if initial.is_new_cluster {
-        dir.record_restore(restored.cluster_id, restored.parent)?;
     }
 
     let renamed = fs::rename(dir.path().join(STORE_TEMPORARY), dir.path().join(current::FIRST));
@@ -509,11 +607,12 @@ mod tests {
                 fs::create_dir(to).unwrap();
                 bail!("unreachable")
             };
+            let (options, state) = (&Options::default(), &SharedMemberState::default());
             let failure = match is_first_start {
                 true => at_first_start(
                     &config,
                     from,
-                    FirstRestore { running: None, bump: None, is_stale: &|_| false },
+                    FirstRestore { options, state, running: None, bump: None, is_stale: &|_| false },
                     &download,
                 )
                 .err(),

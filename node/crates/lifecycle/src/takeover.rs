@@ -39,7 +39,7 @@ use kuorum_member::takeover_layout::{LEGACY_DIR, STAGING};
 use kuorum_snapshot::{DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
-use kuorum_wal::{Recovered, Term};
+use kuorum_wal::{LogEntry, Recovered, Term};
 
 use self::move_in::DirMove;
 use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, current};
@@ -363,7 +363,7 @@ fn take_over(config: &Config, from: &Predecessor) -> Result<()> {
     let applied_index = initial.applied.index;
     let source = RestoreInput { incoming, name: &database, bump_revision: 0 };
     let RestoreSummary { revision, compacted, keys, hash, cluster_id, policy, .. } =
-        restore::make(config, source, initial)?;
+        restore::of_etcd(config, source, initial)?;
 
     info!(
         "took over the data of etcd",
@@ -391,8 +391,7 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
     let Recovered { metadata, mut hard_state, snapshot, mut entries, .. } = log;
 
     // A policy in the database counts only if no etcd cluster has run on the data.
-    let has_had_leader = applied.term > BOOTSTRAP_TERM || entries.iter().any(|entry| entry.term > BOOTSTRAP_TERM);
-    if has_had_leader {
+    if has_had_leader(applied, &entries) {
         if database.has_policy()? {
             warn!(
                 "etcd's data has the plugins and the quota of an earlier Kuorum cluster; they are not restored, \
@@ -421,6 +420,12 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
     let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
     let initial = InitialRaftState { identity, is_new_cluster: false, members, applied, before, entries, hard_state };
     Ok((database, initial))
+}
+
+/// Returns whether an etcd cluster has run on the data that ends with these entries. It has not right after
+/// `etcdutl snapshot restore`.
+pub(crate) fn has_had_leader(applied: LastApplied, entries: &[LogEntry]) -> bool {
+    applied.term > BOOTSTRAP_TERM || entries.iter().any(|entry| entry.term > BOOTSTRAP_TERM)
 }
 
 /// Saves the fingerprint of etcd's database, so that a later start notices if etcd has run on it again.

@@ -21,7 +21,7 @@ use kuorum_lifecycle::restore;
 use kuorum_member::flags::ttl_seconds_min;
 use kuorum_snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_state::apply::{Applier, EntryOrigin};
-use kuorum_state::cluster::{Level, MemberIdentity, Members};
+use kuorum_state::cluster::{MemberIdentity, Members};
 use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
 use kuorum_wal::{
     EntryKind, FileDisk, HardState, Index, LiveWal, Log, LogEntry, LogOptions, Metadata, Recovered, Term, WalItem,
@@ -183,6 +183,7 @@ impl Replica {
             torn_tail: None,
             foreign: Vec::new(),
         };
+        let founder_level = dir.founder_level(config)?;
         Ok(DataDir {
             dir,
             identity: self.identity,
@@ -195,7 +196,7 @@ impl Replica {
             applied: self.applied,
             members: self.members,
             fence: fence::open(config)?,
-            founder_level: Level(0),
+            founder_level,
             lock,
         })
     }

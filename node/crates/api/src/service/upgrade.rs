@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use kuorum_backup::Founding;
 use kuorum_base::info;
 use kuorum_proto::kuorum::v1::{
     MemberBuild, MemberBuildRequest, UpgradeFinalizeRequest, UpgradeFinalizeResponse, UpgradeMember,
@@ -35,6 +36,8 @@ pub struct LocalBuild {
     pub fence: Fence,
     /// The level at which this member meant to bootstrap its cluster. 0 if it is not an initial member.
     pub founder_level: Level,
+    /// `None` unless a build with history records has made this member as an initial member.
+    pub founding: Option<Founding>,
 }
 
 pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
@@ -62,7 +65,8 @@ pub(crate) async fn finalize(
     if previous < level {
         check_ready(&members, level)?;
         let user = confirmed?.author.user;
-        node.consensus.propose(fence_all(&node, &members, level).await?).await?;
+        let confirmed = fence_all(&node, &members, level).await?;
+        node.consensus.propose(Admitter::level(level, confirmed)).await?;
         let remote = caller.peer.to_string();
         info!("an operator finalized the upgrade", "feature-level" = u64::from(level.0), user = user, remote = remote);
         wait_until_applied(&node, level).await;
@@ -73,14 +77,24 @@ pub(crate) async fn finalize(
 /// Takes the first step for a new cluster, and returns the command for the second. `None` if the level is reached, or
 /// if only an operator may raise it, because not all voters are initial members of this build.
 ///
+/// A bootstrap waits for all its initial members, so that it may have members of an older build. A cluster that began
+/// with data has its policies and its clients already, and a machine may be missing for days. So it does not wait for
+/// a member that has never run Kuorum here. That member raises its fence when it connects.
+///
 /// # Errors
-/// While an initial member is unreachable.
+/// While a member that it waits for is unreachable.
 pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
     let level = node.own.build.founder_level;
-    if node.members.level() >= level || !node.members.removed().is_empty() {
+    let began_with_data = matches!(node.own.build.founding, Some(Founding::Restore(_) | Founding::Takeover));
+    let has_replaced_members = !began_with_data && !node.members.removed().is_empty();
+    if node.members.level() >= level || has_replaced_members {
         return Ok(None);
     }
-    let members = ask_all(node, node.members.list(), Level(0)).await;
+
+    let has_never_run = |id: u64| node.members.get(MemberId(id)).is_some_and(|member| member.data_dir == 0);
+    let answers = ask_all(node, node.members.list(), Level(0)).await.into_iter();
+    let (absent, members): (Vec<_>, Vec<_>) =
+        answers.partition(|member| began_with_data && !member.is_reachable && has_never_run(member.id));
     let consents = |member: &UpgradeMember| match &member.build {
         // A learner, such as a standby, may have been added before the last initial member started.
         Some(build) if member.is_learner => build.level_max >= level.0,
@@ -91,7 +105,9 @@ pub async fn prepare_bootstrap(node: &Node) -> Result<Option<Admitted>> {
         return Ok(None);
     }
     check_ready(&members, level)?;
-    fence_all(node, &members, level).await.map(Some)
+    let mut confirmed = fence_all(node, &members, level).await?;
+    confirmed.extend(absent.iter().map(|member| MemberId(member.id)));
+    Ok(Some(Admitter::level(level, confirmed)))
 }
 
 /// Raises the level of a new cluster before a standby joins it. The level needs every member, and a standby that became
@@ -116,8 +132,8 @@ pub(super) async fn require(node: &Node, feature: Feature) -> Result<()> {
     Ok(node.members.level().require(feature)?)
 }
 
-/// Has these members raise their fences. Returns the command that sets the level.
-async fn fence_all(node: &Node, members: &[UpgradeMember], level: Level) -> Result<Admitted> {
+/// Has these members raise their fences. Returns the ids of those that have.
+async fn fence_all(node: &Node, members: &[UpgradeMember], level: Level) -> Result<Vec<MemberId>> {
     let listed = members.iter().filter_map(|member| node.members.get(MemberId(member.id)));
     let answers = ask_all(node, listed.collect(), level).await;
     for member in &answers {
@@ -130,7 +146,7 @@ async fn fence_all(node: &Node, members: &[UpgradeMember], level: Level) -> Resu
         let text = format!("{name} has not marked its data directory ({reason}): run `kuorum upgrade finalize` again");
         return Err(LevelError::NotReady(text).into());
     }
-    Ok(Admitter::level(level, answers.iter().map(|member| MemberId(member.id))))
+    Ok(answers.iter().map(|member| MemberId(member.id)).collect())
 }
 
 /// Gives the members a short time to apply the level, so that a status right after finalizing shows it.
@@ -174,7 +190,7 @@ pub(super) async fn ask(node: &Node, member: MemberId, mark: Level) -> Result<Op
 }
 
 async fn build_local(node: &Node, request: &MemberBuildRequest) -> Result<MemberBuild> {
-    let LocalBuild { version, commit, fence, founder_level } = &node.own.build;
+    let LocalBuild { version, commit, fence, founder_level, .. } = &node.own.build;
     let mark = Level(request.mark_level);
     let mut failure = None;
     if mark > fence.marked() {

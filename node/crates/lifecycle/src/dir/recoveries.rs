@@ -104,11 +104,6 @@ impl MemberDir {
         self.write(Marker::Dropped, dropped.to_record())
     }
 
-    /// Records that the cluster `cluster` was restored from the state `parent`.
-    pub(crate) fn record_restore(&self, cluster: ClusterId, parent: Parent) -> Result<(), FileError> {
-        self.write(Marker::RestoredFrom, serde_json::to_vec(&(cluster, parent)).expect("numbers are always JSON"))
-    }
-
     /// Returns the state that `cluster` was restored from, or `None` if it was not restored.
     ///
     /// Also returns `None` if the marker can't be read, or an older build has left it from other data. The backups of

@@ -93,6 +93,9 @@ fn backups_forbid_bootstrap(backups: &Backups) -> Option<WaitReason> {
     match backups {
         Backups::Own(found) => Some(WaitReason::OwnBackups(found.clone())),
         Backups::AheadOfRestore(found) => Some(WaitReason::StaleRestore(found.clone())),
+        Backups::AheadOfSource { found, revision } => {
+            Some(WaitReason::OlderSource { found: found.clone(), revision: *revision })
+        }
         Backups::Unreadable(reason) => Some(WaitReason::UnreadableBackups { reason: reason.clone() }),
         Backups::None => None,
     }

@@ -225,6 +225,12 @@ pub enum Backups {
     Own(FoundBackups),
     /// The cluster was restored before, and has later backups than `--restore-from`.
     AheadOfRestore(FoundBackups),
+    /// `--backup-to` has later writes than `--restore-from`. `revision` is the newest revision of that source, or `None`
+    /// if the source is a snapshot.
+    AheadOfSource {
+        found: FoundBackups,
+        revision: Option<i64>,
+    },
     /// The backup target can't be read. The text names the target and the error.
     Unreadable(String),
 }

@@ -7,15 +7,15 @@ use kuorum_backup::restore_input;
 use kuorum_base::warn;
 use kuorum_config::{Config, RestoreConfig};
 use kuorum_member::flags;
+use kuorum_member::history::{Ancestry, History};
 use kuorum_member::member_state::Phase;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 
-use super::Start;
+use super::{Start, StartParts};
 use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
-use crate::open;
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{Backups, Peer, Plan};
-use crate::restore::{self, AutomaticBump, FirstRestore};
+use crate::restore::{self, AutomaticBump, FirstRestore, Undone};
 
 /// How long an initial member still answers polls before it bootstraps. The others would otherwise wait for the end of
 /// its restore.
@@ -84,14 +84,24 @@ impl Start<'_> {
 
         // Only later backups stop a restore. A target that can't be read does not, since it may be lost too.
         let survey = self.parts.survey_backups;
-        let is_stale = |restored| running.is_none() && matches!(survey(Some(restored)), Backups::AheadOfRestore(_));
-        let guards = FirstRestore { running, bump, is_stale: &is_stale };
-        self.stale_restore = restore::at_first_start(config, from, guards, self.parts.download)?;
+        let is_stale = |restored| {
+            running.is_none()
+                && matches!(survey(Some(restored)), Backups::AheadOfRestore(_) | Backups::AheadOfSource { .. })
+        };
+        let StartParts { options, state, download, .. } = *self.parts;
+        let guards = FirstRestore { options, state, running, bump, is_stale: &is_stale };
+        let undone = restore::at_first_start(config, from, guards, download)?;
 
         // The next plan must compare the backups with this restore, and not use an earlier listing.
         self.backups = None;
-        if self.stale_restore.is_some() {
-            self.set_has_made_data(false);
+        self.stale_restore = None;
+        match undone {
+            None => {}
+            Some(Undone::Stale(restored)) => {
+                self.stale_restore = Some(restored);
+                self.set_has_made_data(false);
+            }
+            Some(Undone::Superseded { cluster, ancestry }) => join_first_restore(config, cluster, ancestry)?,
         }
         Ok(())
     }
@@ -103,6 +113,18 @@ impl Start<'_> {
             first_start.has_made_data = has_made_data;
         }
     }
+}
+
+/// Makes this member an initial member without data of `cluster`, which another initial member has restored. It votes
+/// for that member, and gets a Raft snapshot from it.
+fn join_first_restore(config: &Config, cluster: ClusterId, ancestry: Option<Ancestry>) -> Result<()> {
+    let dir = MemberDir::of(config);
+    let identity = MemberIdentity { cluster_id: cluster, ..flags::identity_from_flags(config) };
+    write_empty_wal(config, &dir, &Plan::JoinRestored(cluster), identity)?;
+
+    // The other member may not answer polls for its history yet.
+    let Some(wal) = dir.read_wal() else { return Ok(()) };
+    Ok(known_peers::save_history(&dir, wal.metadata.data_dir, &History { ancestry, ..History::new(cluster) })?)
 }
 
 /// Returns the cluster id and the member id with which a member without data starts under this plan. A member that was
@@ -133,7 +155,7 @@ fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: Memb
     dir.remove(Marker::ForcedOut)?;
 
     match plan {
-        Plan::JoinRestored(_) => open::record_initial_member(config, dir)?,
+        Plan::JoinRestored(_) => dir.record_initial_member(config)?,
         Plan::Bootstrap if config.plugins.initial_policies.is_some() => dir.write(Marker::InitialPolicies, "")?,
         _ => {}
     }

@@ -316,7 +316,15 @@ async fn other_members_fill_a_gap_or_show_it() {
         }
         let restored = target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]);
         assert_eq!(restored.success, gaps == 0, "{restored:?}");
+        if gaps == 0 {
+            assert!(has_metric(&cluster.members[0], "kuorum_backup_gaps_total 0"), "a filled gap is counted");
+        }
     }
+
+    // A restart does not hide the gap. The short interval shortens the wait for another member to fill it.
+    cluster.members[1].stop();
+    cluster.members[1].flags.push("--backup-interval=5s".to_owned());
+    cluster.members[1].restart().await;
     eventually!(every = POLL, has_metric(&cluster.members[1], "kuorum_backup_gaps_total 1"), "no gap is counted");
     std::fs::rename(&target.dir, target.home.path().join("away")).unwrap();
     eventually!(every = POLL, list(&cluster.members[2])["trouble"].to_string().contains("member n1: "), "no trouble");

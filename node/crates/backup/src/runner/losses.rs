@@ -11,7 +11,7 @@ use kuorum_wal::Index;
 use super::BackupRunner;
 use crate::BackupId;
 use crate::catalog::{NO_SCHEDULE, Restorable, Rule};
-use crate::gap::{BackupGap, gaps};
+use crate::gap::{self, ChainBreak};
 use crate::own_directory::BackupDir;
 use crate::selection::ChosenTarget;
 use crate::state::{BackupRef, LostBackups};
@@ -21,6 +21,10 @@ use crate::writer::BackupError;
 
 /// How long another member's new backup may be absent from a listing. NFS caches a directory for up to a minute.
 const LISTING_LAG_MS_MAX: u64 = 120_000;
+/// Bounds on the time that the other members get to fill a gap, for each page of the listing. They are twice the bounds
+/// on the listing interval.
+const GAP_PATIENCE_MS_MIN: u64 = 10_000;
+const GAP_PATIENCE_MS_MAX: u64 = 120_000;
 /// The pause before the next listing, for each failed update of the catalog.
 const CATALOG_RETRY_MS: u64 = 1_000;
 /// The failed updates in a row that are reported. Fewer are usual, since members race.
@@ -32,47 +36,104 @@ fn is_same_loss(one: Option<&LostBackups>, other: Option<&LostBackups>) -> bool 
 }
 
 impl BackupRunner {
-    /// Checks for gaps before full backups that are new to this member. Fills each gap whose entries are in the spool,
-    /// and reports each other gap once.
+    /// Checks for breaks before full backups that are new to this member. Fills each break whose entries are in the
+    /// spool. Reports each gap once, if neither the tail nor another member fills it.
     pub(super) fn check_gaps(&mut self, target: &mut dyn Target) -> Result<(), BackupError> {
         let Some(newest_full) = newest_full(&self.listing.backups) else { return Ok(()) };
         let newest_revision = newest_full.revision;
         // Gaps older than this member's first listing are not reported.
         let checked_revision = self.state.gaps_checked().unwrap_or(newest_revision);
 
-        if newest_revision > checked_revision {
-            for gap in gaps(&self.listing.backups) {
-                if gap.after.revision <= checked_revision {
-                    continue;
-                }
-                match self.fill_gap(target, &gap) {
-                    Ok(()) => info!("filled a gap in the backups", revision = gap.after.revision),
-                    Err(failure) => {
-                        metrics::get().backups().gaps.increment(1);
-                        error!("there is a gap in the backups", gap = gap.to_string(), reason = failure.to_string());
-                    }
-                }
+        let mut unfilled = Vec::new();
+        for chain_break in self.chain_breaks() {
+            if chain_break.full.revision <= checked_revision || self.may_segments_expire(&chain_break) {
+                continue;
             }
+            if !self.gap_watch.has(&chain_break) {
+                let Err(failure) = self.fill_break(target, &chain_break) else {
+                    info!("filled a gap in the backups", revision = chain_break.full.revision);
+                    continue;
+                };
+                self.gap_watch.add(&chain_break, failure.to_string());
+            }
+            unfilled.push(chain_break);
         }
-        Ok(self.state.set_gaps_checked(newest_revision)?)
+        self.report_gaps(&unfilled);
+
+        // A break stays unchecked until its gap is reported, so that a restart does not hide the gap.
+        let unreported = unfilled.iter().find(|chain_break| !self.gap_watch.has_reported(chain_break));
+        let checked_revision = unreported.map_or(newest_revision, |chain_break| chain_break.full.revision - 1);
+        Ok(self.state.set_gaps_checked(checked_revision)?)
     }
 
-    /// Writes an increment that covers a gap. This member may have entries that the member which took the full backup
+    /// Logs and counts the gaps that the other members have not filled in time.
+    fn report_gaps(&mut self, unfilled: &[ChainBreak]) {
+        let listed_ms = self.listing.listed_ms.unwrap_or(0);
+        let patience_ms = self.gap_patience_ms();
+        for (gap, reason) in self.gap_watch.review(unfilled, listed_ms, patience_ms) {
+            metrics::get().backups().gaps.increment(1);
+            error!("there is a gap in the backups", gap = gap.to_string(), reason = reason);
+        }
+
+        // The status shows a gap until a listing has the increment that fills it.
+        if self.gap_watch.is_waiting() {
+            self.listing.repeat_soon();
+        }
+    }
+
+    /// Returns the time that the other members get to fill a gap: one listing interval to notice it, and one to upload.
+    fn gap_patience_ms(&self) -> u64 {
+        if self.deps.is_alone() {
+            return 0;
+        }
+        let two_intervals_ms = self.deps.settings.schedule.increment_interval_ms.saturating_mul(2);
+        two_intervals_ms.clamp(GAP_PATIENCE_MS_MIN, GAP_PATIENCE_MS_MAX) * self.listing.pages()
+    }
+
+    /// Returns true if tail segments covered a break, and the flags' retention may now remove them. That is not a loss.
+    fn may_segments_expire(&self, chain_break: &ChainBreak) -> bool {
+        let expiry_ms = chain_break.full.taken_ms.saturating_add(self.deps.settings.schedule.keep_ms);
+        // Another member may have removed them since the previous listing.
+        let was_covered = chain_break.gap().is_none() || self.gap_watch.was_covered(chain_break);
+        was_covered && self.schedule.follows_flags() && expiry_ms <= self.deps.unix_ms()
+    }
+
+    /// Publishes the gaps that the cached listing shows. Call it when the backups have changed.
+    pub(super) fn publish_gaps(&self) {
+        let gaps = self.chain_breaks().iter().filter_map(ChainBreak::gap).collect();
+        self.deps.handle.update(|status| status.gaps = gaps);
+    }
+
+    /// Returns the breaks in the cached listing, without the tail segments that known corruption puts out of reach.
+    fn chain_breaks(&self) -> Vec<ChainBreak> {
+        let mut breaks = gap::breaks(&self.listing.backups, &self.listing.objects, &self.listing.segments);
+        for ChainBreak { before, segments, .. } in &mut breaks {
+            if self.is_in_corrupt_chain(&before.id) {
+                segments.clear();
+            } else if let Some(corrupt) = segments.iter().position(|segment| self.tailing.is_corrupt(&segment.id)) {
+                segments.truncate(corrupt);
+            }
+        }
+        breaks
+    }
+
+    /// Writes an increment that covers a break. This member may have entries that the member which took the full backup
     /// did not have.
-    fn fill_gap(&mut self, target: &mut dyn Target, gap: &BackupGap) -> Result<(), BackupError> {
-        if self.is_in_corrupt_chain(&gap.before.id) {
+    fn fill_break(&mut self, target: &mut dyn Target, chain_break: &ChainBreak) -> Result<(), BackupError> {
+        let ChainBreak { before, full, .. } = chain_break;
+        if self.is_in_corrupt_chain(&before.id) {
             return Err(BackupError::new("a backup before the gap is corrupt"));
         }
 
         self.deps.env.collect();
-        let gap_end = Index::new(gap.after.index);
-        let spooled = self.deps.spool.lock().run_after(Index::new(gap.before.index));
+        let gap_end = Index::new(full.index);
+        let spooled = self.deps.spool.lock().run_after(Index::new(before.index));
         let Some(run) = spooled.filter(|run| run.end.through >= gap_end) else {
             return Err(BackupError::new("this member does not have all the changes that were made during the gap"));
         };
         let run = run.until(gap_end)?;
 
-        let base = BackupRef { id: gap.before.id.clone(), raft_index: gap.before.index };
+        let base = BackupRef { id: before.id.clone(), raft_index: before.index };
         let backup = self.name_increment(&base, &run, 0);
         self.write_increment(target, &base, &backup, &run, None)?;
         Ok(())

@@ -32,6 +32,8 @@ pub(super) struct Tailing {
     has_other_keys: bool,
     /// The last Raft index of a tail segment that a check has not found intact, until the newest chain has that index.
     distrusted: Option<u64>,
+    /// The id of the last tail segment that a check has found corrupt.
+    corrupt_id: Option<String>,
     /// True until an increment was attempted after the last listing. Each listing allows one repair of the tail.
     may_repair: bool,
 }
@@ -68,6 +70,11 @@ impl Tailing {
 
     pub(super) fn has_hole(&self) -> bool {
         self.hole.is_some()
+    }
+
+    /// Returns true if this member has found the tail segment corrupt. No listing shows that.
+    pub(super) fn is_corrupt(&self, id: &str) -> bool {
+        self.corrupt_id.as_deref() == Some(id)
     }
 
     /// Forgets a distrusted tail segment once the newest backup has its entries, or there is no backup at all.
@@ -163,6 +170,7 @@ impl BackupRunner {
                 reason = fault.to_string()
             );
             self.deps.handle.tail.report_loss(format!("{id} is corrupt in the target"));
+            self.tailing.corrupt_id = Some(id.clone());
         } else {
             warn!(
                 "a segment of the backup tail can't be checked, so a new backup replaces it",

@@ -99,7 +99,8 @@ async fn a_lost_piece_is_named_by_a_restore_and_replaced_by_a_member() {
     fs::remove_dir_all(lost).unwrap();
     let refused = target.restore(&Member::new(&Subject::kuorum(), &[]), &[]);
     assert!(!refused.success && refused.stderr.trim().ends_with(&format!("add --revision {whole}")), "{refused:?}");
-    assert!(!kuorum(&["backup", "verify", target.dir.to_str().unwrap()]).success);
+    let verified = kuorum(&["backup", "verify", target.dir.to_str().unwrap()]);
+    assert!(!verified.success && !verified.stderr.contains("-tail-"), "{verified:?}");
     assert_eq!(target.value(&["--revision", &whole]).await, "whole");
 
     member.start_ready().await;
@@ -117,6 +118,56 @@ async fn a_lost_piece_is_named_by_a_restore_and_replaced_by_a_member() {
         "{}",
         member.log_tail()
     );
+}
+
+#[tokio::test]
+async fn verify_names_the_end_of_the_tail_as_list_does() {
+    let target = Target::new();
+    let mut member = member_of(&target, &[]).await;
+    put_in_tail(&member, &target, "last").await;
+    member.kill();
+
+    let listed = target.list();
+    let last_backup = listed["backups"].as_array().unwrap().last().unwrap();
+    let [backup, tail] = [last_backup, &listed["tails"][0]].map(|end| end["taken"].as_str().unwrap());
+    let verified = done(kuorum(&["backup", "verify", target.dir.to_str().unwrap()]));
+    assert!(verified.contains(&format!("Backup of {backup} with the tail up to {tail} is intact")), "{verified}");
+}
+
+#[tokio::test]
+async fn revisions_that_only_the_tail_has_are_a_gap_once_a_segment_is_lost() {
+    let target = Target::new();
+    let mut member = member_of(&target, &[]).await;
+    let first = put_in_tail(&member, &target, "first").await;
+    let second = put_in_tail(&member, &target, "second").await;
+    put_in_tail(&member, &target, "third").await;
+    member.stop();
+    // Like a rebuilt member, it now lacks the entries since the last backup.
+    fs::remove_dir_all(member.data_dir().join("member/backup/spool")).unwrap();
+    member.start_ready().await;
+    now(&member, &["--full"]);
+
+    assert_eq!([&list(&member)["gaps"], &target.list()["gaps"]], [&json!([]); 2]);
+    assert!(!status(&member)["problems"].to_string().contains("backup-gap"));
+    assert!(!member.log().contains("there is a gap"), "{}", member.log_tail());
+    assert_eq!(target.value(&["--revision", &second.to_string()]).await, "second");
+
+    member.stop();
+    let mut needed = pieces(&target);
+    needed.retain(|piece| piece.to_str().unwrap().contains(&format!("-r{second}-tail-")));
+    for piece in &needed {
+        let mut bytes = fs::read(piece.join("backup")).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(piece.join("backup"), bytes).unwrap();
+    }
+    let verified = kuorum(&["backup", "verify", target.dir.to_str().unwrap()]);
+    assert!(!verified.success && verified.stderr.contains(&format!("-r{second}-tail-")), "{verified:?}");
+
+    needed.iter().for_each(|piece| fs::remove_dir_all(piece).unwrap());
+    member.start_ready().await;
+    eventually!(every = POLL, member.log().contains("there is a gap"), "{}", member.log_tail());
+    assert_eq!(list(&member)["gaps"][0]["from"]["revision"], first);
+    assert_eq!(list(&member)["gaps"], target.list()["gaps"]);
 }
 
 #[tokio::test]

@@ -12,7 +12,9 @@ use crate::content_check::{Corruption, find_corruption};
 use crate::decision::reading::Unreadable;
 use crate::directory::DirectoryTarget;
 use crate::fetch::{self, CopyForm};
+use crate::gap::describe_end;
 use crate::history::listing::{complete_backups, newest_chain};
+use crate::history::segments::SegmentId;
 use crate::inventory::Inventory;
 use crate::marker::Markers;
 use crate::replay::BackupFiles;
@@ -32,23 +34,19 @@ pub fn check(dir: &Path, keys: DecryptionKeys) -> Result<(Inventory, Vec<Fault>)
     let hashes = Hashes::of(&objects);
 
     let mut faults = listed_faults(&inventory);
-    for backup in whole_backups(&inventory) {
-        faults.extend(check_file(&files, &mut directory, &hashes, backup, "backup"));
-    }
-    for segment in segments(&inventory) {
-        faults.extend(check_file(&files, &mut directory, &hashes, segment, "tail segment"));
+    for object in whole_backups(&inventory).chain(needed_segments(&inventory)) {
+        faults.extend(check_file(&files, &mut directory, &hashes, object));
     }
     Ok((inventory, faults))
 }
 
 /// Reads the file of one backup or tail segment, and returns its fault. `None` if the file is intact, or was deleted
-/// meanwhile. The fault's text calls the file `noun`.
+/// meanwhile.
 fn check_file(
     files: &BackupFiles,
     directory: &mut DirectoryTarget,
     hashes: &Hashes<'_>,
     backup: &ExistingBackup,
-    noun: &str,
 ) -> Option<Fault> {
     let checked = match backup.base {
         None => files.open_full(&backup.id).map(drop),
@@ -62,13 +60,27 @@ fn check_file(
 
     let kind = error.fault_kind();
     if kind == FaultKind::KeyMissing
-        && let Some(corruption) = hashes.check(directory, &backup.id)
+        && let Some(corruption) = hashes.check(directory, backup)
     {
         return Some(corruption);
     }
 
     let reason = if let RestoreError::Open(cause) = error { cause.to_string() } else { error.to_string() };
-    Some(Fault { kind, text: format!("{noun} {}: {reason}", backup.id) })
+    Some(in_object(Fault { kind, text: reason }, backup))
+}
+
+/// Puts the name of a backup or a tail segment in front of its fault.
+fn in_object(fault: Fault, object: &ExistingBackup) -> Fault {
+    if SegmentId::parse(&object.id).is_none() {
+        return fault.in_backup(&object.id);
+    }
+
+    // `backup list` shows no ids of tail segments. An id serves only to find a faulty object in the target.
+    let name = match fault.kind {
+        FaultKind::KeyMissing => format!("the tail segment up to {}", describe_end(object)),
+        FaultKind::Corrupt | FaultKind::CouldNotCheck => format!("tail segment {}", object.id),
+    };
+    Fault { kind: fault.kind, text: format!("{name}: {}", fault.text) }
 }
 
 /// Downloads the backups and tail segments of a plugin's target, and verifies their checksums. Skips those that a
@@ -82,7 +94,7 @@ pub fn check_unread(
     let objects = sorted_listing(target)?;
     let inventory = inventory_of(&objects, None);
     let read_ids: BTreeSet<&String> = read.iter().map(|backup| &backup.id).collect();
-    let all = whole_backups(&inventory).chain(segments(&inventory));
+    let all = whole_backups(&inventory).chain(needed_segments(&inventory));
     let unread: Vec<ExistingBackup> = all.filter(|backup| !read_ids.contains(&backup.id)).cloned().collect();
 
     let mut failed = fetch::copy_readable(target, &objects, &unread, Path::new(""), CopyForm::Discarded(keys))?;
@@ -96,11 +108,11 @@ pub fn check_unread(
     let hashes = Hashes::of(&objects);
     for Unreadable { backup, reason } in failed {
         if reason.kind == FaultKind::KeyMissing
-            && let Some(corruption) = hashes.check(target, &backup.id)
+            && let Some(corruption) = hashes.check(target, &backup)
         {
             faults.push(corruption);
         } else {
-            faults.push(reason.in_backup(&backup.id));
+            faults.push(in_object(reason, &backup));
         }
     }
     Ok(faults)
@@ -112,8 +124,8 @@ pub fn check_hashes(target: &mut dyn Target, cluster: Option<u64>) -> Result<Vec
     let backups = complete_backups(&objects, cluster);
     let inventory = inventory_of(&objects, cluster);
     let hashes = Hashes::of(&objects);
-    let newest = newest_chain(&backups).into_iter().chain(segments(&inventory));
-    Ok(newest.filter_map(|backup| hashes.check(target, &backup.id)).collect())
+    let newest = newest_chain(&backups).into_iter().chain(tail_segments(&inventory));
+    Ok(newest.filter_map(|backup| hashes.check(target, backup)).collect())
 }
 
 fn sorted_listing(target: &mut dyn Target) -> Result<Vec<ListedObject>, Fault> {
@@ -134,9 +146,9 @@ impl<'a> Hashes<'a> {
     }
 
     /// Reads an object, and returns a fault if it is proven corrupt. `None` if it is intact, or can't be checked.
-    fn check(&self, target: &mut dyn Target, id: &str) -> Option<Fault> {
-        let corruption = self.corruption(target, id)?;
-        Some(Fault::corrupt(corruption).in_backup(id))
+    fn check(&self, target: &mut dyn Target, object: &ExistingBackup) -> Option<Fault> {
+        let corruption = self.corruption(target, &object.id)?;
+        Some(in_object(Fault::corrupt(corruption), object))
     }
 
     /// Reads an object, and returns how it is corrupt. `None` if it is intact, or can't be checked.
@@ -158,7 +170,7 @@ fn listed_faults(inventory: &Inventory) -> Vec<Fault> {
     }
     for tail in &inventory.tails {
         if tail.hole.is_some() {
-            faults.push(Fault::corrupt(format!("the tail segment after {} is lost", tail.end().id)));
+            faults.push(Fault::corrupt(format!("the tail segment after {} is lost", describe_end(tail.end()))));
         }
     }
     faults
@@ -169,6 +181,15 @@ fn whole_backups(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup>
     inventory.items.iter().filter(|item| item.fault.is_none()).map(|item| &item.backup)
 }
 
-fn segments(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+/// Returns the tail segments that a restore may need, each once: those after the newest backups, and those that cover a
+/// break between two chains.
+fn needed_segments(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
+    let in_breaks = inventory.breaks.iter().flat_map(|chain_break| &chain_break.segments);
+    let mut seen = BTreeSet::new();
+    in_breaks.chain(tail_segments(inventory)).filter(move |segment| seen.insert(segment.id.clone()))
+}
+
+/// Returns the tail segments after the newest backup of each branch.
+fn tail_segments(inventory: &Inventory) -> impl Iterator<Item = &ExistingBackup> {
     inventory.tails.iter().flat_map(|tail| &tail.segments)
 }

@@ -240,11 +240,19 @@ impl Findings {
             output::line(&summary);
         }
         let outcome = if verdict.is_none() { "is intact" } else { "restores" };
-        let name = match BackupId::parse(id) {
-            Some(parsed) => format!("of {}", date::exact(parsed.taken_ms)),
-            None => id.clone(),
-        };
+        let name = self.restored_name(id);
         output::line(&format!("Backup {name} {outcome}: {keys} keys, revision {revision}, HashKV {hash}"));
+    }
+
+    /// Names the restored state by the times that `backup list` shows. `id` is that of its last backup or tail segment.
+    fn restored_name(&self, id: &str) -> String {
+        if let Some(backup) = BackupId::parse(id) {
+            return format!("of {}", date::exact(backup.taken_ms));
+        }
+
+        let last_backup = self.route.iter().rfind(|object| BackupId::parse(&object.id).is_some());
+        let (Some(backup), Some(segment)) = (last_backup, self.route.last()) else { return id.to_owned() };
+        format!("of {} with the tail up to {}", date::exact(backup.taken_ms), date::exact(segment.taken_ms))
     }
 }
 

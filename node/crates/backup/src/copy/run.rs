@@ -17,7 +17,10 @@ use super::place::Side;
 use super::plan::{self, CopyPlan, Situation, has_complete};
 use super::transfer::{READING, READING_BACK, Transfer, TransferError};
 use super::{CopiedBackup, CopyReport, CopySettings, Findings, RunError, is_backup};
+use crate::history::Branches;
+use crate::history::moves::moves;
 use crate::history::segments::SegmentId;
+use crate::marker::MarkerId;
 use crate::target::{ListedObject, TargetError, find};
 
 /// The objects that a destination may refuse before a run stops writing. One refusal may be about that object alone.
@@ -44,6 +47,16 @@ enum Outcome {
     Unavailable,
     /// The destination did not store the object intact.
     Refused,
+}
+
+/// The use that a restore makes of an object. It decides whether a run fails without that object.
+enum Role {
+    /// A backup or a tail segment.
+    Data,
+    /// The marker which says that the newer backups are in another target.
+    Redirection,
+    /// Any other marker. A restore gives the same result without it.
+    Record,
 }
 
 impl Run<'_, '_> {
@@ -102,11 +115,11 @@ impl Run<'_, '_> {
         // The other suspects are unfinished uploads.
         for id in suspects {
             if self.source.has_incomplete_folder(&id) {
-                self.report_fault(
+                self.report_damage(
                     &id,
-                    "is incomplete in the source, so it is not copied: one of its files is missing or truncated. That \
-                     does not stop the copy of other backups. Check the source's storage; `kuorum backup list` shows \
-                     which points in time can still be restored",
+                    "is incomplete in the source, so it is not copied: one of its files is missing or truncated",
+                    "That does not stop the copy of other backups. Check the source's storage; `kuorum backup list` \
+                     shows which points in time can still be restored",
                 );
             }
         }
@@ -214,10 +227,14 @@ impl Run<'_, '_> {
             _ if was_deleted => {}
             TransferError::Corrupt(reason) => {
                 let step = "Check the source's storage; `kuorum backup verify` shows which backups are intact";
-                self.report_fault(id, &format!("is corrupt in the source: {reason}. {step}"));
+                self.report_damage(id, &format!("is corrupt in the source: {reason}"), step);
             }
             TransferError::Unreadable(error) | TransferError::Refused(error) => {
-                self.report.failures.push(format!("{id} can't be read from the source: {error}"));
+                let message = format!("{id} can't be read from the source: {error}");
+                match self.role_of(id) {
+                    Role::Data | Role::Redirection => self.report.failures.push(message),
+                    Role::Record => self.report.warnings.push(format!("the marker {message}. No restore needs it")),
+                }
                 self.findings.unreadable_originals.insert(id.clone());
             }
         }
@@ -236,6 +253,38 @@ impl Run<'_, '_> {
     /// Announces the next call to a target. Ends the run if the copy is to stop.
     fn announce(&self, call: &'static str) -> Result<(), Ended> {
         self.transfer.announce(call).map_err(|_| Ended)
+    }
+
+    /// Returns the role of the source's object with this id.
+    fn role_of(&self, id: &str) -> Role {
+        let Some(marker) = MarkerId::parse(id) else { return Role::Data };
+
+        // The marker of a move stops counting when the target has caught up.
+        let branches = Branches::of(&self.source.objects, None);
+        let is_redirection = moves(&self.source.objects, &branches).iter().any(|moved| moved.marker == marker);
+        if is_redirection { Role::Redirection } else { Role::Record }
+    }
+
+    /// Reports a damaged original, and remembers not to read it again. `finding` is the message after the id. `step` is
+    /// the advice for a backup or a tail segment. A marker gets other advice, since `backup verify` does not check it.
+    fn report_damage(&mut self, id: &str, finding: &str, step: &str) {
+        match self.role_of(id) {
+            Role::Data => self.report_fault(id, &format!("{finding}. {step}")),
+            Role::Redirection => self.report_fault(
+                id,
+                &format!(
+                    "{finding}. Without that marker, the destination does not show that its backups are outdated: copy \
+                     from the target that has replaced the source"
+                ),
+            ),
+            Role::Record => {
+                self.findings.faulty_originals.insert(id.to_owned());
+                self.report.warnings.push(format!(
+                    "the marker {id} {finding}. No restore needs it: check the source's storage, and delete the marker \
+                     there"
+                ));
+            }
+        }
     }
 
     /// Reports a faulty original, and remembers not to read it again. `predicate` is the message after the id.

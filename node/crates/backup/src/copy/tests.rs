@@ -188,6 +188,38 @@ fn a_marker_shows_a_changed_byte_in_an_encrypted_backup() {
     assert!(report.copied.is_empty() && report.faults[0].contains("is corrupt in the source"), "{report:?}");
 }
 
+/// Adds a marker to the first backup. `id_end` gives its kind.
+fn with_marker(mut memory: Memory, id_end: &str, format: &str, content: &str) -> Memory {
+    let base = memory.objects.keys().next().unwrap();
+    let mut meta = object(&base.replace("-full", id_end), Some(base)).meta;
+    meta.format = format.to_owned();
+    memory.objects.insert(meta.id.clone(), (meta, content.into()));
+    memory
+}
+
+#[test]
+fn a_damaged_verification_marker_gives_only_a_warning() {
+    let with_content = |content| with_marker(Memory::with("fi"), "-proof", "json", content);
+    for (mut source, mut destination) in
+        [(with_content("{"), Memory::default()), (with_content("{ }"), with_content("{}"))]
+    {
+        let report = check(&mut source, &mut destination, None);
+        assert!(report.faults.is_empty() && report.failures.is_empty(), "{report:?}");
+        assert!(report.warnings.last().unwrap().contains("No restore needs it"), "{report:?}");
+        assert_eq!(report.newest.unwrap().revision, 2);
+    }
+}
+
+#[test]
+fn a_damaged_marker_of_a_move_is_a_fault_until_the_source_has_caught_up() {
+    // The other target reaches the Raft index 15, which lies between the two backups.
+    let faults = |kinds| {
+        let mut source = with_marker(Memory::with(kinds), "-moved-proof", "json+b1+if", "{");
+        check(&mut source, &mut Memory::default(), None).faults.len()
+    };
+    assert_eq!(["f", "fi"].map(faults), [1, 0]);
+}
+
 #[test]
 fn a_backup_that_the_source_deletes_meanwhile_is_no_failure() {
     let report = check(&mut Memory::with("fifi").with_quirk(Quirk::Vanishing), &mut Memory::with("f"), None);

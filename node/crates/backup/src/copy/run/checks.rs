@@ -107,10 +107,10 @@ impl Run<'_, '_> {
 
         // Both have passed their checks, so either may be the corrupt one.
         self.findings.reported.insert(Notice::Difference(copy.meta.id.clone()));
-        self.report_fault(
+        self.report_damage(
             &copy.meta.id,
-            "differs from its copy at the destination, and both are kept: run `kuorum backup verify` on the source \
-             and on the destination, and delete the backup that fails",
+            "differs from its copy at the destination, and both are kept",
+            "Run `kuorum backup verify` on the source and on the destination, and delete the backup that fails",
         );
         Ok(false)
     }

@@ -6,10 +6,10 @@ use std::process::Stdio;
 
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{backup, kuorum};
+use kuorum_tests::plugin_command::{Printed, backup, kuorum, run_with};
 use kuorum_tests::process::{KillOnDrop, signal};
-use kuorum_tests::subject::{Subject, isolated};
-use kuorum_tests::{eventually, files, kv};
+use kuorum_tests::subject::{Subject, isolated, workspace};
+use kuorum_tests::{eventually, files, guide, kv};
 use serde_json::Value;
 
 use crate::plugin::{POLL, put};
@@ -82,6 +82,133 @@ async fn a_copy_names_what_is_wrong_and_passes_on_no_deletion() {
     assert!(backup(&["copy", &first, &second, "--keep", "1ms"]).refusal().contains("the source has no backup"));
     assert_eq!(files::contents(Path::new(&second)), copies);
     kuorum(&["backup", "verify", &second]);
+}
+
+#[tokio::test]
+async fn a_marker_that_has_lost_a_file_does_not_fail_a_copy() {
+    let mut places = Places::started().await;
+    let [first, second] = ["first", "second"].map(|name| places.path(name));
+    let (full, _) = places.back_up("a", &["--full"]).await;
+    let is_verified =
+        || backup(&["list", "-o", "json", &first]).json()["backups"].to_string().contains(r#""verified":true"#);
+    eventually!(every = POLL, is_verified(), "{}", places.cluster.members[0].log_tail());
+    places.cluster.kill();
+    for entry in fs::read_dir(&first).unwrap().map(|entry| entry.unwrap().path()) {
+        if entry.to_str().unwrap().ends_with("-proof") {
+            fs::remove_file(entry.join("backup")).unwrap();
+        }
+    }
+
+    let printed = kuorum(&["backup", "copy", &first, &second]);
+    assert!(printed.err.contains("No restore needs it"), "{printed:?}");
+    assert!(places.is_copied("second", &full));
+}
+
+/// A cluster of three whose backups move from the directory `old` to `new`, as the manual says.
+struct Move {
+    cluster: Cluster,
+    home: tempfile::TempDir,
+    /// The steps of "Move the backups", with the two directories in place of its URLs.
+    steps: Vec<String>,
+}
+
+impl Move {
+    async fn started() -> Move {
+        let home = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| home.path().join(name).display().to_string());
+        fs::create_dir(&old).and_then(|()| fs::create_dir(&new)).unwrap();
+
+        let page = fs::read_to_string(workspace().join("node/docs/backup-copies.md")).unwrap();
+        let section = guide::section(&page, "## Move the backups");
+        let section = section.replace("s3://my-backups/prod", &old).replace("s3://new-backups/prod", &new);
+        let step = |number: u32| {
+            let (_, rest) = section.split_once(&format!("\n{number}. ")).unwrap();
+            rest.split_once(&format!("\n{}. ", number + 1)).unwrap().0.to_owned()
+        };
+
+        let flags = ["--backup-tail-interval=100ms", &format!("--backup-to={old}")];
+        let cluster = Cluster::started(&Subject::kuorum(), 3, &flags).await;
+        Move { cluster, home, steps: Vec::from_iter((1..=3).map(step)) }
+    }
+
+    fn run(&self, words: &[&str]) -> Printed {
+        run_with(&[("KUORUM_ENDPOINTS", &self.cluster.members[2].endpoint())], words)
+    }
+
+    /// Runs the commands of a step, and checks that those for backups succeed.
+    fn follow(&self, number: usize) {
+        let commands =
+            Vec::from_iter(self.steps[number - 1].lines().filter_map(|line| line.trim().strip_prefix("kuorum ")));
+        assert!(!commands.is_empty(), "step {number} has no command");
+        for command in commands {
+            let printed = self.run(&Vec::from_iter(command.split(' ')));
+            assert!(printed.code == 0 || command == "status", "{command}: {printed:?}");
+        }
+    }
+
+    /// Writes a value, and waits until the directory `place` can restore it.
+    async fn write(&self, place: &str) {
+        let mut client = self.cluster.client(2);
+        client.put_for_sure(kv::put("key", "value")).await;
+        let revision = client.kv.range(kv::get("key")).await.unwrap().into_inner().header.unwrap().revision;
+
+        let dir = self.home.path().join(place);
+        let has_revision = || {
+            let listed = backup(&["list", "-o", "json", dir.to_str().unwrap()]).json();
+            let mut ends = ["backups", "tails"].into_iter().flat_map(|field| listed[field].as_array().unwrap());
+            ends.any(|end| end["revision"] == revision)
+        };
+        eventually!(every = POLL, has_revision(), "{place} lacks revision {revision}");
+    }
+
+    /// Follows the second step, with a write after each restart.
+    async fn restart_members(&mut self) {
+        let flag = self.steps[1].split('`').nth(1).unwrap().replace(' ', "=");
+        for number in 0..3 {
+            let member = &mut self.cluster.members[number];
+            member.stop();
+            member.flags.retain(|flag| !flag.starts_with("--backup-to="));
+            member.flags.push(flag.clone());
+            member.start_ready().await;
+            self.write("new").await;
+        }
+    }
+
+    /// Waits until no member reports a problem with its backups, and checks that no tail segment was ever missed.
+    async fn check_is_healthy(&self) {
+        let has_problem = || self.run(&["status"]).out.contains("troubleshooting.md#backup-");
+        eventually!(every = POLL, !has_problem(), "{:?}", self.run(&["status"]));
+        for member in &self.cluster.members {
+            assert!(!member.log().contains("has lost a segment"), "{}", member.log_tail());
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_backups_move_as_the_manual_says() {
+    let mut moving = Move::started().await;
+    moving.write("old").await;
+    moving.follow(1);
+    moving.write("old").await;
+    moving.restart_members().await;
+    moving.follow(3);
+    moving.check_is_healthy().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_second_copy_of_a_move_brings_the_backup_that_the_first_has_missed() {
+    let mut moving = Move::started().await;
+    moving.write("old").await;
+    moving.follow(1);
+    moving.write("old").await;
+    assert_eq!(moving.run(&["backup", "now"]).code, 0);
+    moving.restart_members().await;
+    assert_eq!(moving.run(&["backup", "now"]).code, 0);
+    moving.follow(3);
+    // A status may use a listing that is 30 seconds old.
+    moving.run(&["backup", "list"]);
+    moving.check_is_healthy().await;
 }
 
 /// Corrupts the copy of a base, and replaces it as `backup verify` says. `flags` are those of a plugin.

@@ -4,6 +4,9 @@
 //! first one uploads. It stays the first until it fails, lags or stops answering. The others wait for progress, each
 //! longer than the one before, and then take over. Two members may upload the same entries, which costs a request and
 //! does no harm.
+//!
+//! Members share a tail only if they have the same target settings. While a cluster moves to a copy of its target, each
+//! of the two targets thus has a tail of its own.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -32,7 +35,7 @@ pub(crate) struct Anchor {
     pub(crate) branch: u64,
     /// The digest of the target's settings.
     pub(crate) settings: u64,
-    /// The same number on all members that share the target.
+    /// The same number on all members that see the same backups, in one target or in copies of it.
     pub(crate) catalog: u64,
     pub(crate) newest: BackupId,
     /// The end of the newest backup, or of the tail segments that continue it.
@@ -125,6 +128,14 @@ impl Anchor {
     fn tail_id(self) -> (u64, u64) {
         (self.branch, self.settings)
     }
+
+    /// Returns a number that is the same on the members that upload to one place.
+    ///
+    /// The catalog alone is not enough. A copy of a target has the same one, and a member that continued the tail of
+    /// the original would leave a hole in the copy.
+    fn place_id(self) -> u64 {
+        self.catalog ^ self.settings
+    }
 }
 
 impl Turn {
@@ -169,7 +180,7 @@ impl Turn {
         Some(TailProgress {
             member_id: self.member,
             history: anchor.branch,
-            catalog: anchor.catalog,
+            catalog: anchor.place_id(),
             term: self.term,
             saved_index: end.index,
             saved_checksum: end.checksum,
@@ -190,7 +201,7 @@ impl Turn {
 
         let mut peers = Vec::new();
         for answer in answers {
-            let shares_tail = answer.history == anchor.branch && answer.catalog == anchor.catalog;
+            let shares_tail = answer.history == anchor.branch && answer.catalog == anchor.place_id();
             if !shares_tail || answer.member_id == self.member {
                 continue;
             }

@@ -149,3 +149,16 @@ fn the_progress_of_another_tail_does_not_count() {
     turn.set_anchor(Some(Anchor { settings: 1, ..ANCHOR }));
     assert_eq!(turn.restorable_index(), 0);
 }
+
+#[test]
+fn the_tail_in_a_copy_of_the_target_continues_where_the_copy_ends() {
+    let point = |index| LogPoint { index, checksum: None };
+    let mut in_original = Turn::new(1, 2_000);
+    in_original.set_anchor(Some(Anchor { settings: 1, end: point(9), ..ANCHOR }));
+    let mut in_copy = Turn::new(2, 2_000);
+    in_copy.set_anchor(Some(Anchor { settings: 2, end: point(5), ..ANCHOR }));
+
+    in_copy.hear(&[in_original.report(12).unwrap()], 3, 12, 0);
+    assert_eq!(in_copy.restorable_index(), 5);
+    assert_eq!(in_copy.order(0, 0).map(|order| order.after), Some(point(5)));
+}

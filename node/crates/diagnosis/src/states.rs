@@ -12,6 +12,7 @@ use kuorum_proto::kuorum::v1::{AppliedRevision, ClusterStatusResponse, MemberSta
 
 use crate::codes::{ProblemCode, problem};
 use crate::pods;
+use crate::quorum::voters;
 use crate::remedies::Remedies;
 use crate::state_json::state_of;
 
@@ -92,7 +93,11 @@ fn find_leftover_force(remedies: &Remedies<'_>, state: &MemberState) -> Option<P
     let remove = Command::RemoveFile { path: state.force_flag_file.as_ref()? };
     let text = "ignored --force-new-cluster, because an earlier start already used that flag; no member was dropped";
     let force_again = format!("stop it, run `{remove}` on its machine, and start it with");
-    let advice = if remedies.commits_writes {
+    let advice = if remedies.commits_writes && voters(remedies.status).count() == 2 {
+        "remove that flag and --notify-clients; with two voters, a start with that flag may drop the other voter if it \
+         is down"
+            .to_owned()
+    } else if remedies.commits_writes {
         format!(
             "remove that flag and --notify-clients; only to force the member a second time, {force_again} both flags"
         )

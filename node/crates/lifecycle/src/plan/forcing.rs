@@ -36,8 +36,8 @@ pub enum ForceFlag {
     Used,
     /// It was used, and a repetition would drop other members. A start ignores it, unless the member has a partner.
     Spent,
-    /// The member was rebuilt while the flag was set, so every start ignores it. Otherwise both of two voters could have
-    /// a flag that applies again, and each could drop the other.
+    /// The member was rebuilt while the flag was set, so every start ignores it. Otherwise both of two voters could
+    /// have a flag that applies again, and each could drop the other.
     Void,
 }
 
@@ -117,8 +117,8 @@ impl ForcedRole {
 
     /// Returns what the history records as its last forced start, once the member with the data `own` is forced.
     ///
-    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. So does one whose `flag`
-    /// is spent: that flag may be a leftover, which must neither end a failover nor undo one. Any other gets a
+    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. So does one whose
+    /// `flag` is spent: that flag may be a leftover, which must neither end a failover nor undo one. Any other gets a
     /// generation above all that are `known`, and at least the current time.
     pub fn forced_start(self, flag: ForceFlag, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
         if self == Self::Alone || flag == ForceFlag::Spent {

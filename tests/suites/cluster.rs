@@ -11,7 +11,7 @@
 //! `only_copy` has a wrong majority and forced members. `forcing` has members that are forced a second time.
 //! `volumes` has directories that are mounted over or missing. `procedures` follows the manual of disaster recovery.
 //! `upgrade` raises the feature level. `monitoring` has `kuorum status`, `kuorum top` and the calls of the console.
-//! `closed_port` has a member that nobody can dial.
+//! `closed_port` has a member that nobody can dial. `addresses` has members that have moved.
 //! `waiting` has the status of members that wait, or whose histories differ.
 //! `start_scripts` has the command lines that scripts pass, and the log lines that they wait for.
 //! `drills` provokes each problem of `status`, and follows its remedy.
@@ -21,6 +21,7 @@
 //! `pods` has members as the Helm chart runs them.
 //! `undo` has `kuorum keys` on the live history.
 
+mod addresses;
 mod agreement;
 mod auto_join;
 mod catch_up;

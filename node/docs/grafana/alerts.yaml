@@ -307,6 +307,14 @@ groups:
         annotations:
           summary: "A peer can't dial {{ $labels.instance }}, which stays a member only by dialling out: check its peer port"
           runbook_url: node/docs/troubleshooting.md#peer-blocked
+      - alert: KuorumPeerUrlDiffers
+        expr: kuorum_problem{code="peer-url"} > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The member list has another peer URL for {{ $labels.instance }} than its flags, so a new member may fail to join"
+          runbook_url: node/docs/troubleshooting.md#peer-url
       - alert: KuorumMemberUnreachable
         expr: max without (instance, pod) (kuorum_problem{code="member-unreachable"}) > 1
         for: 3m

@@ -21,6 +21,7 @@ use kuorum_tests::{block_on, files};
 use serde_json::{Value, json};
 
 use self::site::Site;
+use crate::cluster::addresses::move_peer_url;
 use crate::cluster::closed_port::{close_port, open_port};
 use crate::cluster::{Watching, corruption, repair, waiting};
 use crate::plugin::simulated::ShortenedClock;
@@ -43,6 +44,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("plaintext", plaintext().boxed_local()),
         ("lost-member", lost_member().boxed_local()),
         ("closed-port", closed_port().boxed_local()),
+        ("moved", moved().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
         ("two-voters", two_voters().boxed_local()),
         ("standby", standby().boxed_local()),
@@ -142,6 +144,15 @@ async fn closed_port() {
     site.cluster.members[2].kill();
     open_port(&mut site.cluster.members[2]);
     site.cluster.members[2].start();
+    site.recovers().await;
+}
+
+async fn moved() {
+    let mut site = Site::started(1, &[]).await;
+    move_peer_url(&mut site.cluster.members[0]);
+    let mut site = site.start().await;
+    let problem = site.sees(&["peer-url"]).await;
+    site.follows(&problem);
     site.recovers().await;
 }
 

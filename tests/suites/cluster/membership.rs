@@ -203,6 +203,8 @@ async fn a_member_that_lost_its_data_is_refused_until_it_is_added_anew() {
     let log = cluster.members[2].log();
     assert!(log.contains("has already been bootstrapped"), "{log}");
     assert!(!cluster.members[2].data_dir().join("member/wal").read_dir().is_ok_and(|mut dir| dir.next().is_some()));
+    // Bitnami's start script replaces a member only if its directory has an entry.
+    assert!(cluster.members[2].data_dir().join("member").exists());
 
     remove(&cluster, 0, id).await.unwrap();
     add(&cluster, 0, 2, false).await.unwrap();

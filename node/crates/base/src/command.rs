@@ -105,6 +105,10 @@ pub enum Command<'a> {
     MemberRemove {
         id: u64,
     },
+    MemberUpdate {
+        id: u64,
+        peer_urls: &'a [String],
+    },
     MemberPromote {
         id: u64,
     },
@@ -239,6 +243,9 @@ impl Command<'_> {
                 Line::of(program).word(name).flag("peer-urls", peer_urls.join(","))
             }
             Self::MemberRemove { id } => Line::of("etcdctl member remove").word(&hex(id)),
+            Self::MemberUpdate { id, peer_urls } => {
+                Line::of("etcdctl member update").word(&hex(id)).flag("peer-urls", peer_urls.join(","))
+            }
             Self::MemberPromote { id } => Line::of("etcdctl member promote").word(&hex(id)),
             Self::MoveLeader { id } => Line::of("etcdctl move-leader").word(&hex(id)),
             Self::Compact { revision } => Line::of("etcdctl compact")

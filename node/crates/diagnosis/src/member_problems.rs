@@ -4,6 +4,7 @@
 
 use kuorum_base::clock::date;
 use kuorum_base::command::Command;
+use kuorum_lifecycle::peer_urls;
 use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, Problem};
@@ -33,6 +34,7 @@ pub(crate) fn find(remedies: &Remedies<'_>, member: &MemberStatus, state: Option
     }
     if let Some(state) = state {
         problems.extend(states::find(remedies, state));
+        problems.extend(find_stale_peer_urls(remedies, member, state));
     }
     problems.extend(standby::find(remedies, member, state));
     problems
@@ -223,6 +225,29 @@ fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus)
         member.peer_urls.join(",")
     );
     Some(problem(Warning, ProblemCode::PeerBlocked, text, advice))
+}
+
+/// Returns a warning if the member list has other peer URLs for a member than its flags.
+fn find_stale_peer_urls(remedies: &Remedies<'_>, member: &MemberStatus, state: &MemberState) -> Option<Problem> {
+    let mismatch = peer_urls::to_report(state, &state.data.as_ref()?.members)?;
+    // Without a quorum, this member may have missed the correction of its entry.
+    if mismatch.listed != member.peer_urls {
+        return None;
+    }
+
+    let listed = mismatch.listed.join(",");
+    let text = format!("advertises {}, but the member list has {listed} for it", state.peer_urls.join(","));
+    let correct_flags = "otherwise correct its --initial-advertise-peer-urls, and restart it";
+    let advice = if remedies.commits_writes {
+        let update = remedies.command(Command::MemberUpdate { id: member.id, peer_urls: &state.peer_urls });
+        format!("if the member has moved, run {update}, since the other members dial the listed URL; {correct_flags}")
+    } else {
+        format!(
+            "if the member has moved, name the current endpoints of all members in --endpoints, and follow the advice \
+             for the lost quorum; {correct_flags}"
+        )
+    };
+    Some(problem(Warning, ProblemCode::PeerUrl, text, advice))
 }
 
 /// Says what to do about a member with corrupt data. That depends on whether other members can supply intact data.

@@ -26,7 +26,7 @@ use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
 use crate::error::at;
 use crate::open::DataDir;
 use crate::plan::{ForceFlag, ForcedRole, OwnData};
-use crate::{recovery, second_cluster};
+use crate::{peer_urls, recovery, second_cluster};
 
 /// A forced start that the plan has allowed.
 pub(crate) struct Force<'a> {
@@ -70,6 +70,7 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
         data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
     }
 
+    take_peer_urls(config, member_id, &data.members);
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
     data.store.persist()?;
     blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
@@ -166,6 +167,19 @@ fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Gives this member the peer URLs of its flags, if it has moved. The members that join it dial those in the list.
+fn take_peer_urls(config: &Config, member_id: MemberId, members: &Members) {
+    let own = members.get(member_id).expect("the caller has checked the member list");
+    let Some(peer_urls) = peer_urls::after_force(config, &own) else { return };
+
+    warn!(
+        "changed this member's peer URLs in the member list to those of its flags",
+        from = own.peer_urls.join(","),
+        "initial-advertise-peer-urls" = peer_urls.join(",")
+    );
+    members.put(Member { peer_urls, ..own });
 }
 
 /// Removes all other members from the store. The caller makes it durable.

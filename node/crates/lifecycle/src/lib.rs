@@ -11,7 +11,7 @@
 //! - [`salvage`] reads whatever a corrupt directory holds. [`coverage`] proves with it that the cluster has all of a
 //!   copy.
 //! - [`membership`] and [`second_cluster`] notice that a running member's peers dispute its membership. [`dropped`]
-//!   decides whether it then continues to serve.
+//!   decides whether it then continues to serve. [`peer_urls`] notices that the member list has a stale address.
 //! - [`advice`] says what to do without a quorum, from the states that the members report.
 //! - [`repair`], [`give_up`], [`divergence`], [`exit`] and [`replacement`] decide how a running member heals and
 //!   leaves. [`running`] executes that.
@@ -33,6 +33,7 @@ pub mod give_up;
 pub mod hashes;
 pub mod membership;
 pub mod open;
+pub mod peer_urls;
 pub mod peers;
 pub mod plan;
 pub mod rebuild;

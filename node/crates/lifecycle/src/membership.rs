@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use crate::dir::{Marker, MemberDir, known_peers};
 use crate::dropped::{self, Dropped, Side};
 use crate::open::DataDir;
+use crate::peer_urls;
 use crate::peers::members::{CALLER_URLS_MAX, listed_with};
 use crate::peers::{ForcedNotice, QUICK_TIMEOUT, poll};
 use crate::plan::{self, MembershipStatus, OwnData, Peer, WaitReason, fencing, high_water_of};
@@ -330,8 +331,10 @@ impl MembershipWatch {
         id != self.0.own.member && self.peers().connected_for(id).is_none()
     }
 
-    /// Starts the thread that watches the membership. It runs until this member is removed.
+    /// Starts the threads that watch the membership and the peer URLs. They run until this member is removed.
     pub fn start(self, config: &Config, options: &Options) -> std::io::Result<()> {
+        peer_urls::watch(config, self.0.own.member, self.0.members.clone(), self.0.state.clone())?;
+
         let config = config.clone();
         let options = options.clone();
         std::thread::Builder::new().name("membership".into()).spawn(move || self.run(&config, &options))?;

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_base::command::Command;
 use kuorum_base::metrics;
 use kuorum_config::Url;
+use kuorum_lifecycle::peer_urls;
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_lifecycle::running::CONNECTED_MIN;
 use kuorum_proto::etcdserverpb::{
@@ -135,12 +137,7 @@ pub(super) async fn promote_on_leader(node: &Node, request: &MemberPromoteReques
 async fn promote(node: &Node, request: &MemberPromoteRequest) -> Result<MemberPromoteResponse> {
     let id = MemberId(request.id);
     node.consensus.check_caught_up(id).await?;
-    // The learner counts as started, since it has caught up with the leader.
-    let check = |node: &Node| match node.settings.membership.strict && !keeps_quorum(&node.members.list(), None, 1, 1) {
-        true => Err(Refusal::NotEnoughStarted),
-        false => Ok(()),
-    };
-    let members = propose_change(node, None, MemberChange::Promote(id), check).await?;
+    let members = propose_change(node, None, MemberChange::Promote(id), |node| check_promote(node, id)).await?;
     Ok(MemberPromoteResponse { header: Some(node.header_fields.header(0)), members })
 }
 
@@ -192,7 +189,46 @@ fn check_add(node: &Node, is_learner: bool) -> Result<()> {
     if voters.len() > 1 && connected(node, &members) < quorum(voters.len() + 1) {
         return Err(Refusal::Unhealthy);
     }
+    // A new member gets its id from a listed peer URL. A learner that fails to do so costs no quorum.
+    if !is_learner {
+        check_only_voter_is_reachable(node, &members)?;
+    }
     Ok(())
+}
+
+fn check_promote(node: &Node, id: MemberId) -> Result<()> {
+    if !node.settings.membership.strict {
+        return Ok(());
+    }
+    let members = node.members.list();
+    // The learner counts as started, since it has caught up with the leader.
+    if !keeps_quorum(&members, None, 1, 1) {
+        return Err(Refusal::NotEnoughStarted);
+    }
+    // Two voters stay connected as long as one of them can dial the other.
+    if !is_dialled(node, id) {
+        check_only_voter_is_reachable(node, &members)?;
+    }
+    Ok(())
+}
+
+/// Refuses a second voter if this member is the only one, and its listed peer URLs do not lead to it. Writes would
+/// stop, and no quorum would be left to correct those URLs. Larger clusters keep their quorum without a new voter.
+fn check_only_voter_is_reachable(node: &Node, members: &[cluster::Member]) -> Result<()> {
+    let voters: Vec<_> = members.iter().filter(|member| !member.is_learner).collect();
+    let [voter] = voters[..] else { return Ok(()) };
+    let state = node.own.state.get();
+    if voter.id != node.header_fields.member_id || !peer_urls::is_unreachable(&state, members) {
+        return Ok(());
+    }
+
+    Err(Refusal::Invalid(format!(
+        "a second voter would stop all writes: it would dial {}, but the only voter advertises {}. If that is right, \
+         first run `{}`. Otherwise correct its --initial-advertise-peer-urls",
+        voter.peer_urls.join(","),
+        state.peer_urls.join(","),
+        Command::MemberUpdate { id: voter.id.0, peer_urls: &state.peer_urls }
+    )))
 }
 
 fn check_remove(node: &Node, id: MemberId) -> Result<()> {
@@ -213,14 +249,16 @@ fn check_remove(node: &Node, id: MemberId) -> Result<()> {
         return Err(Refusal::Unhealthy);
     }
     // Members that can't be dialled do not reach each other, and may have a quorum only through this one.
-    let others = members.iter().filter(|member| !member.is_learner && member.id != id);
-    let is_dialled = |other: MemberId| {
-        node.peers.transport.connected_for(other).is_some() && node.peers.transport.blocked_because(other).is_none()
-    };
-    if id == node.header_fields.member_id && voters > 2 && !others.map(|other| other.id).any(is_dialled) {
+    let mut others = members.iter().filter(|member| !member.is_learner && member.id != id);
+    if id == node.header_fields.member_id && voters > 2 && !others.any(|other| is_dialled(node, other.id)) {
         return Err(Refusal::Unhealthy);
     }
     Ok(())
+}
+
+/// Whether this member is connected to `other`, and can dial its listed peer URL.
+fn is_dialled(node: &Node, other: MemberId) -> bool {
+    node.peers.transport.connected_for(other).is_some() && node.peers.transport.blocked_because(other).is_none()
 }
 
 /// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them

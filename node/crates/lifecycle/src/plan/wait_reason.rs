@@ -50,6 +50,10 @@ pub enum WaitReason {
         others: ClusterId,
         local: ClusterId,
     },
+    /// This member is to restore, and the member at this URL runs in a former cluster, which has no quorum.
+    FormerMemberRuns {
+        url: String,
+    },
     /// The initial member at this URL is in another cluster, which does not have this member.
     OtherInitialMembers {
         url: String,
@@ -221,6 +225,9 @@ impl WaitReason {
                 "{dir} has no data, but the member at {url} lists this member in cluster {others}. A bootstrap here \
                  would make a second cluster"
             ),
+            Self::FormerMemberRuns { url } => {
+                format!("nothing is restored yet, because the old member at {url} still runs, and has no quorum")
+            }
             Self::OtherInitialMembers { url, others, .. } => format!(
                 "--initial-cluster names the member at {url}, but that member is in cluster {others}, which does not \
                  include this member"
@@ -344,8 +351,8 @@ impl WaitReason {
             }
             Self::OwnBackups(_) => {
                 "if the data volumes are not mounted, mount them. If they are lost, start all members with \
-                 --restore-from. To start an empty cluster instead, give all members a new --initial-cluster-token, \
-                 or move the backups away"
+                 --restore-from and --notify-clients. To start an empty cluster instead, give all members a new \
+                 --initial-cluster-token, or move the backups away"
                     .to_owned()
             }
             Self::StaleRestore(_) => {
@@ -369,6 +376,11 @@ impl WaitReason {
                  the quorum is lost too, run `kuorum status` for the steps. If this is the member's first start, give \
                  all members the same --initial-cluster, --initial-cluster-token and --restore-from. If you want a \
                  new cluster, stop the other member"
+            ),
+            Self::FormerMemberRuns { url } => format!(
+                "to restore, stop the old member at {url}, and move its data away. This member then continues by \
+                 itself. If --restore-from is only left from an earlier restore, remove it first, and run `kuorum \
+                 status` for the steps"
             ),
             Self::OtherInitialMembers { .. } => {
                 "stop all members, and move their restored data away. Then start them with the same \
@@ -440,10 +452,11 @@ impl WaitReason {
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
                  `{allow_force}`, and start with --force-new-cluster again"
             ),
-            Self::RestoreInterrupted => "restore again, with --restore-from".to_owned(),
+            Self::RestoreInterrupted => "restore again, with --restore-from and --notify-clients".to_owned(),
             Self::AlreadyBootstrapped(member) => format!(
                 "put the directory back, or run {REBUILD}. To do that by hand, run `{}`, add the member again with \
-                 `etcdctl member add`, and start it with --initial-cluster-state=existing",
+                 `etcdctl member add`, and start it with --initial-cluster-state=existing. To restore the whole \
+                 cluster instead, first stop all old members",
                 Command::MemberRemove { id: member.0 }
             ),
             Self::NotListed(_) => {

@@ -17,7 +17,7 @@ use crate::error::Removed;
 use crate::plan::{Directory, Peer, Plan, Rebuild, WaitReason, high_water_of};
 use crate::running::standby;
 use crate::wait_log::log_cluster_mismatch;
-use crate::{force, open, rebuild};
+use crate::{force, open, peer_urls, rebuild};
 
 /// The pause between two polls of a member that waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,14 @@ impl Start<'_> {
                 let message = WaitReason::Removed(member).text(&MemberDir::of(config).names());
                 Err(Removed(message).into())
             }
-            Plan::Refuse(wait_reason) => bail!(wait_reason.text(&MemberDir::of(self.parts.config).names())),
+            Plan::Refuse(wait_reason) => {
+                // etcd leaves files behind when a member has lost its data. Bitnami's start script replaces such a
+                // member only if the directory is not empty, and would otherwise repeat this start for ever.
+                if matches!(wait_reason, WaitReason::AlreadyBootstrapped(_) | WaitReason::NotListed(_)) {
+                    self.first_start = None;
+                }
+                bail!(wait_reason.text(&MemberDir::of(self.parts.config).names()))
+            }
             Plan::RefuseForce(wait_reason) => {
                 self.record_refusal(&MemberDir::of(config), &wait_reason);
                 let wait_report = wait_reason.wait_report(&MemberDir::of(config).names());
@@ -137,11 +144,18 @@ impl Start<'_> {
             );
         }
 
+        // The first request may add a member, so the comparison can't wait for the thread that repeats it.
+        let own = data.members.get(data.identity.member_id);
+        let peer_url_mismatch = own.and_then(|own| peer_urls::compare(config, &own));
+
         self.parts.state.update(|state| {
             state.phase = Phase::Starting;
             state.wait_report = None;
             state.data = Some(data.summary());
             state.has_restored = config.restore.is_some() && self.has_made_data;
+            state.was_restored = data.dir.restored_from(data.identity.cluster_id).is_some();
+            state.is_restore_blocked = false;
+            state.peer_url_mismatch = peer_url_mismatch;
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
             state.failed_over_from = force::failed_over_from(&data.dir);
             state.force_flag_file = data.dir.has(Marker::ForceFlag).then(|| data.dir.force_flag_file());
@@ -171,6 +185,7 @@ impl Start<'_> {
         self.parts.state.update(|state| {
             state.phase = phase;
             state.wait_report = Some(public_report);
+            state.is_restore_blocked = matches!(wait_reason, WaitReason::FormerMemberRuns { .. });
         });
 
         let is_unreadable = matches!(inspection.directory, Directory::Unreadable { .. });

@@ -12,6 +12,7 @@ use super::{DISK_RETRY_DELAY, Start, StartParts, Step};
 use crate::dir::{Marker, MemberDir};
 use crate::force::{self, Force};
 use crate::open::DataDir;
+use crate::peer_urls;
 use crate::plan::{
     Caller, Directory, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, Peer, WaitReason, high_water_of,
 };
@@ -68,7 +69,9 @@ impl Start<'_> {
         let known = data.dir.high_water().merge(high_water_of(peers));
         let bump_revision = self.revisions_to_bump(&data, inspection, known)?;
 
-        if self.is_repetition(&data, inspection)? && bump_revision == 0 {
+        let entry = data.members.get(own.member);
+        let has_moved = entry.is_some_and(|entry| peer_urls::after_force(&location.config, &entry).is_some());
+        if self.is_repetition(&data, inspection)? && bump_revision == 0 && !has_moved {
             warn!(
                 "--force-new-cluster and --notify-clients were applied at an earlier start, and are ignored: remove \
                  them"

@@ -13,7 +13,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::{eventually, guide};
 
-use self::site::{LEARNER, Origin, Site, VOTERS, manual, spans};
+use self::site::{LEARNER, Origin, Site, VOTERS, flags_in, manual, spans};
 use crate::cluster::get;
 use crate::cluster::only_copy::copy_of;
 
@@ -33,6 +33,74 @@ async fn the_procedures_work_on_a_grown_cluster() {
 #[ignore = "needs etcd"]
 async fn the_procedures_work_on_a_restored_cluster() {
     follow_all(Origin::Restored).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_cluster_whose_members_have_all_moved_is_told_so_and_loses_nothing() {
+    let site = &mut Site::new(Origin::Founded).await;
+    let former_urls = Vec::from_iter(site.members.iter().map(Member::peer_url));
+    site.move_all();
+    site.members.iter_mut().for_each(Member::start);
+
+    let status = site.status_with("Move a whole cluster").await;
+    assert!(former_urls[..VOTERS].iter().all(|url| status.contains(url)) && !status.contains("wait for"), "{status}");
+    site.take_steps(&status).await;
+    site.check_is_whole("v").await;
+    assert!(!site.status().contains("the member list has"), "{}", site.status());
+
+    // The same without a look at the status.
+    site.move_all();
+    fs::remove_file(site.members[0].data_dir().join("member/force-flag")).ok();
+    site.force_as_in("## Move a whole cluster", 0).await;
+    for (number, script) in (1..).zip(scripts("## Move a whole cluster")) {
+        site.run_until_it_works(&site.for_this_site(&script)).await;
+        site.members[number].start_ready().await;
+    }
+    assert_eq!(get(&mut site.members[1].client(), "written", false).await.unwrap(), "afterwards");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_restore_waits_for_the_stop_of_an_old_member_and_says_so() {
+    let site = &mut Site::new(Origin::Founded).await;
+    site.lose(0..2);
+    site.members[2].start();
+    site.status_with("no leader").await;
+
+    let restore = format!("--restore-from={}", site.home().join("backups").display());
+    let old_url = site.members[2].peer_url();
+    for member in &mut site.members[..2] {
+        member.flags.push(restore.clone());
+        member.start();
+        member.wait_for_log(&format!("stop the old member at {old_url}"));
+    }
+    let status = site.status_with("stop the old member c. The restore on a, b").await;
+    assert!(!status.contains("--force-new-cluster") && !status.contains("member rebuild"), "{status}");
+
+    site.members[2].kill();
+    assert_eq!(get(&mut site.members[0].ready().await, "k", false).await.unwrap(), "v");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn a_lost_root_password_is_reset_with_a_certificate() {
+    let site = &mut Site::new(Origin::Founded).await;
+    site.start(0..VOTERS).await;
+    let endpoints = site.endpoints(0..1);
+    for words in ["user add root:lost", "user grant-role root root", "auth enable"] {
+        site.run_until_it_works(&format!("etcdctl {words} {endpoints}")).await;
+    }
+
+    let heading = "## Reset a lost root password";
+    let [make_certificate, reset] = &scripts(heading)[..] else { panic!("the manual has other commands") };
+    site.run(make_certificate);
+    site.members[0].kill();
+    let flags = site.for_this_site(&flags_in(heading, "--listen-client-urls="));
+    site.start_once_with(0..1, &flags.replace("/srv", site.home().to_str().unwrap())).await;
+
+    site.run_until_it_works(&format!("echo found | {} --interactive=false", site.for_this_site(reset).trim())).await;
+    site.run_until_it_works(&format!("etcdctl --user=root:found user list {}", site.endpoints(1..2))).await;
 }
 
 async fn follow_all(origin: Origin) {

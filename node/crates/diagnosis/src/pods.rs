@@ -48,6 +48,7 @@ pub(crate) fn quorum_advice(advice: &Advice, states: &[MemberState]) -> Option<S
              {GUIDE}"
         )),
         Advice::Force(_)
+        | Advice::Moved(_)
         | Advice::HasQuorum(_)
         | Advice::Wait(_)
         | Advice::ChooseHistory(_)

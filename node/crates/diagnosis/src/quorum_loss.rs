@@ -24,11 +24,18 @@ const MOUNT: &str = "a volume is only unmounted, stop its member, mount it, and 
 /// Returns the problem `no-quorum`, with the advice and the steps that lose the fewest writes.
 pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let states = states_of(remedies.status);
-    let text = situation_text(remedies.status, &states);
+    let mut text = situation_text(remedies.status, &states);
+    if let Some(advice) = blocked_restore_advice(&states) {
+        return problem(Critical, ProblemCode::NoQuorum, text, advice);
+    }
 
     let advice = advise(&states);
+    if matches!(advice, Advice::Moved(_)) {
+        text += &format!("; the members can't find each other, since {}", stale_urls_text(&states));
+    }
+
     let mut steps = Vec::new();
-    if let Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } = &advice {
+    if let Advice::Force(survivor) | Advice::Moved(survivor) | Advice::BringBack { otherwise: survivor, .. } = &advice {
         if is_forced_member_missing(&states) {
             let advice = format!(
                 "force none of these members. Another member was already forced, as in a failover, and may have later \
@@ -67,6 +74,46 @@ fn situation_text(status: &ClusterStatusResponse, states: &[MemberState]) -> Str
     text
 }
 
+/// Names the listed peer URLs of the members that have moved.
+fn stale_urls_text(states: &[MemberState]) -> String {
+    let mut entries = Vec::new();
+    for state in states {
+        if let Some(mismatch) = &state.peer_url_mismatch {
+            entries.push(format!("{} at {}", state.name, mismatch.listed.join(",")));
+        }
+    }
+    format!("the member list still has {}", entries.join(", "))
+}
+
+/// Advises to stop the old members for which a restore waits. Returns `None` if no restore waits. It also does so in
+/// pods, which keep `--restore-from` long after their restore.
+fn blocked_restore_advice(states: &[MemberState]) -> Option<String> {
+    let mut restoring = Vec::new();
+    let mut old = Vec::new();
+    for state in states {
+        if state.is_restore_blocked && state.phase == Phase::NoData && state.pod.is_none() {
+            restoring.push(state.name.as_str());
+        } else if state.phase == Phase::NoLeader {
+            old.push(state.name.as_str());
+        }
+    }
+    if restoring.is_empty() {
+        return None;
+    }
+
+    let restoring = restoring.join(", ");
+    let old = match old[..] {
+        [] => format!("the old member that the log of {restoring} names"),
+        [name] => format!("the old member {name}"),
+        _ => format!("the old members {}", old.join(", ")),
+    };
+    Some(format!(
+        "to restore, stop {old}. The restore on {restoring} then continues by itself. Move the old data away, keep it, \
+         and start all members with the same flags for the restore. If --restore-from is only left from an earlier \
+         restore, remove it from {restoring} first, restart there, and ask for the status again"
+    ))
+}
+
 /// Returns true if a member knows that a forced start has dropped it, but no member of the forced cluster has answered.
 fn is_forced_member_missing(states: &[MemberState]) -> bool {
     for state in states {
@@ -94,9 +141,12 @@ fn failover_advice(remedies: &Remedies<'_>, advice: &Advice) -> Option<String> {
             );
             (start_absent, otherwise)
         }
-        Advice::HasQuorum(_) | Advice::Wait(_) | Advice::ChooseHistory(_) | Advice::Salvage(_) | Advice::Restore => {
-            return None;
-        }
+        Advice::Moved(_)
+        | Advice::HasQuorum(_)
+        | Advice::Wait(_)
+        | Advice::ChooseHistory(_)
+        | Advice::Salvage(_)
+        | Advice::Restore => return None,
     };
 
     let state = standby::state_if_standby(remedies.status, survivor)?;
@@ -147,6 +197,11 @@ fn machine_advice(remedies: &Remedies<'_>, advice: &Advice) -> String {
             "wait for {}: a start or an election takes a few seconds. If this lasts, check the network between the \
              peer URLs, and the members' logs",
             names.join(", ")
+        ),
+        Advice::Moved(Survivor { name, .. }) => format!(
+            "if you can, start the members at their listed addresses again. Otherwise continue with {name}, which has \
+             every acknowledged write. Give each member its new address in its usual flags, and take these steps of \
+             \"Move a whole cluster\" in the manual"
         ),
         Advice::BringBack { absent, otherwise } => {
             let reason = format!("may have later writes than {}", otherwise.name);

@@ -225,21 +225,51 @@ impl Recovery<'_> {
         let is_restored = matches!(self.survivor.backups, Comparison::Ahead(_)) && !is_standby;
         let action = if is_restored { "go back to its usual flags" } else { "remove these flags again" };
 
-        let status = self.remedies.command_at(self.member, Command::Status);
+        let status = self.command_at_survivor(Command::Status);
         format!("when {status} shows it as the leader, {action}")
     }
 
-    /// Words the step that adds a former member to the survivor's new cluster.
-    fn add_text(&self, Addition { name, peer_urls, is_learner, may_have_data }: &Addition) -> String {
-        let move_aside =
-            if *may_have_data { "move its data directory and any --wal-dir aside, and keep them; " } else { "" };
-        let member_add = Command::MemberAdd { name, peer_urls, is_learner: *is_learner };
-        let add = self.remedies.command_at(self.member, member_add);
+    /// Words the step that brings a former member into the survivor's new cluster.
+    fn add_text(&self, Addition { name, peer_urls, is_learner, is_standby }: &Addition) -> String {
+        // The member's own --initial-cluster may not name the survivor, and its data directory may be lost.
+        let mut entries = initial_cluster_entries(&self.survivor.name, &self.survivor_peer_urls());
+        entries.extend(initial_cluster_entries(name, peer_urls));
+        let initial_cluster = command::flag("initial-cluster", &entries.join(","));
+
+        // A rebuild adds a voter, unless the member has --standby or the cluster lists it as a learner.
+        let mut keep_role = String::new();
+        if *is_learner && !is_standby {
+            let add = self.command_at_survivor(Command::MemberAdd { name, peer_urls, is_learner: true });
+            keep_role = format!("run {add}, so that it stays a learner; ");
+        }
         // A new voter counts for the quorum before it runs.
-        let caution = if *is_learner { "" } else { ", since writes may stop until it runs" };
+        let start = if *is_learner {
+            "start it with its usual flags"
+        } else {
+            "at once start it with its usual flags, since writes may stop until it runs; wait until it follows"
+        };
         format!(
-            "add {name}: {move_aside}with --auto-join it joins by itself once it runs; otherwise, once its machine is \
-             ready, run {add} until it succeeds, and at once start it with the settings that this prints{caution}"
+            "rebuild {name}, unless --auto-join has brought it back: stop it if it runs; {keep_role}on its machine, \
+             run `kuorum member rebuild` with its usual flags and `{initial_cluster}`{IN_FILE}, which sets any data \
+             aside; {start}"
         )
+    }
+
+    /// Returns the peer URLs that the survivor has in its new cluster.
+    fn survivor_peer_urls(&self) -> Vec<String> {
+        match self.member {
+            Some(member) if self.state.peer_url_mismatch.is_none() => member.peer_urls.clone(),
+            Some(_) | None => self.state.peer_urls.clone(),
+        }
+    }
+
+    /// Returns a command for the survivor, in backticks.
+    fn command_at_survivor(&self, command: Command<'_>) -> String {
+        // A member can't publish its new client URLs without a quorum.
+        let is_serving_member = self.survivor.member.0 == self.remedies.status.member_id;
+        if self.state.peer_url_mismatch.is_some() && !is_serving_member {
+            return format!("`{command}` with the current endpoint of {}", self.survivor.name);
+        }
+        self.remedies.command_at(self.member, command)
     }
 }

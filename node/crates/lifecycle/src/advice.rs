@@ -20,6 +20,7 @@ use kuorum_member::member_state::{BackupEnd, BackupReach, DataSummary, MemberSta
 use kuorum_state::cluster::{BOOTSTRAP_TERM, Member, MemberId};
 
 pub use self::steps::{Addition, Step, is_standby, steps};
+use crate::peer_urls;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Advice {
@@ -27,6 +28,9 @@ pub enum Advice {
     HasQuorum(String),
     /// These voters have their data or still open it, and are a quorum. They need only time, and a network.
     Wait(Vec<String>),
+    /// A quorum of voters has its data, but can't connect, since none is at its listed peer URL. The survivor has every
+    /// committed entry, so the [`steps`] lose nothing.
+    Moved(Survivor),
     /// These voters did not answer, or still open their data. Force the survivor only if they are lost for good.
     BringBack { absent: Vec<String>, otherwise: Survivor },
     /// Every voter has answered. Take the [`steps`] that let the survivor continue alone.
@@ -180,6 +184,7 @@ fn advise_with_survivor(best: Holder<'_>, holders: &[Holder<'_>], states: &[&Mem
 
     // A voter that still opens its data is in both lists: it may soon vote, and its Raft log is not known yet.
     let mut may_vote = Vec::new();
+    let mut voting_states = Vec::new();
     let mut absent = Vec::new();
     for voter in &voters {
         let state = states.iter().find(|state| state.is_of(voter));
@@ -188,6 +193,7 @@ fn advise_with_survivor(best: Holder<'_>, holders: &[Holder<'_>], states: &[&Mem
 
         if is_opening || has_usable_data {
             may_vote.push(label(voter));
+            voting_states.extend(state);
         }
         if is_opening || state.is_none() {
             absent.push(label(voter));
@@ -197,15 +203,31 @@ fn advise_with_survivor(best: Holder<'_>, holders: &[Holder<'_>], states: &[&Mem
     absent.sort();
 
     let quorum = voters.len() / 2 + 1;
-    if may_vote.len() >= quorum {
-        return Advice::Wait(may_vote);
-    }
-
     let survivor = describe_survivor(best, holders, states);
+    if may_vote.len() >= quorum {
+        return if have_moved_apart(&voting_states) { Advice::Moved(survivor) } else { Advice::Wait(may_vote) };
+    }
     if absent.is_empty() {
         return Advice::Force(survivor);
     }
     Advice::BringBack { absent, otherwise: survivor }
+}
+
+/// Returns whether these voters can't connect to each other, since none of them is at its listed peer URL. One that is
+/// would be enough, because the others can dial it and elect it.
+fn have_moved_apart(voters: &[&MemberState]) -> bool {
+    let mut listed_urls = Vec::new();
+    for state in voters {
+        let Some(data) = &state.data else { return false };
+        if !peer_urls::is_unreachable(state, &data.members) {
+            return false;
+        }
+        listed_urls.extend(data.members.iter().flat_map(|member| member.peer_urls.clone()));
+    }
+
+    // Members that have swapped addresses find each other.
+    let have_swapped = voters.iter().filter(|state| state.has_url_of(&listed_urls)).count() > 1;
+    voters.len() > 1 && !have_swapped
 }
 
 /// Describes `best` as a survivor, with the corrupt members and the backups that may have later writes.
@@ -332,7 +354,7 @@ fn best_of_each_history<'a>(holders: &[Holder<'a>]) -> Vec<Holder<'a>> {
 #[cfg(test)]
 mod tests {
     use kuorum_member::history::{DirectoryId, History};
-    use kuorum_member::member_state::BackupSource;
+    use kuorum_member::member_state::{BackupSource, PeerUrlMismatch};
     use kuorum_state::cluster::ClusterId;
 
     use super::*;
@@ -397,6 +419,25 @@ mod tests {
     }
 
     #[test]
+    fn no_election_is_awaited_among_voters_that_have_all_moved() {
+        let at = |id: u64, host: &str| {
+            let mut state = MemberState { peer_urls: vec![format!("http://{host}:1")], ..holder(id, 3, 2, id) };
+            for member in &mut state.data.as_mut().unwrap().members {
+                member.peer_urls = vec![format!("http://old{}:1", member.id)];
+            }
+            let listed = vec![format!("http://old{id}:1")];
+            if listed != state.peer_urls {
+                state.peer_url_mismatch = Some(PeerUrlMismatch { listed, is_reachable: false });
+            }
+            state
+        };
+        let moved = [at(1, "new1"), at(2, "new2")];
+        assert!(matches!(advise(&moved), Advice::Moved(survivor) if survivor.name == "n2"));
+        assert_eq!(check(&[at(1, "new1"), at(2, "old2")]), r#"Wait(["n1", "n2"])"#);
+        assert_eq!(check(&[at(1, "old2"), at(2, "old1")]), r#"Wait(["n1", "n2"])"#);
+    }
+
+    #[test]
     fn a_member_whose_name_is_not_applied_yet_is_known_by_its_peer_url() {
         let (mut first, peer_urls) = (holder(1, 2, 2, 5), vec!["http://n2:2380".to_owned()]);
         first.data.as_mut().unwrap().members[1] = Member::unstarted(MemberId(2), peer_urls.clone(), false);
@@ -430,8 +471,8 @@ mod tests {
         else {
             panic!("{steps:?}")
         };
-        assert!(voter.name == "n4" && !voter.is_learner && !voter.may_have_data, "{voter:?}");
-        assert!(learner.name == "n2" && learner.is_learner && learner.may_have_data, "{learner:?}");
+        assert!(voter.name == "n4" && !voter.is_learner, "{voter:?}");
+        assert!(learner.name == "n2" && learner.is_learner && !learner.is_standby, "{learner:?}");
         assert_eq!(*last, Step::LeaveOut(typo));
     }
 

@@ -113,7 +113,7 @@ fn check_is_best_survivor(name: &str, states: &[MemberState]) -> Result<Survivor
     };
 
     let best = match advise(states) {
-        Advice::Force(best) | Advice::BringBack { otherwise: best, .. } => best,
+        Advice::Force(best) | Advice::Moved(best) | Advice::BringBack { otherwise: best, .. } => best,
         Advice::HasQuorum(other) => bail!("{other} has a leader with a quorum, so there is nothing to recover"),
         Advice::Wait(names) => {
             bail!("the members {} are still starting, or can form a quorum: wait for an election", names.join(", "))

@@ -73,11 +73,12 @@ fn request_new_identity(config: &Config, options: &Options, locked: &Locked, pee
         clusters.retain(|cluster| !cluster.history.forced_out.is_empty());
     }
     let is_unlisted = !clusters.is_empty() && clusters.iter().all(|cluster| !cluster.lists_own_url);
+    let was_left_out = is_unlisted && (was_forced || is_missing_from_restore(&locked.config)?);
 
-    // A voter that was added to a forced cluster of one would stop its writes until it has the store.
-    let joins_as_learner = options.is_standby || (options.auto_join && was_forced && is_unlisted);
+    // A voter that was added to a cluster of one would stop its writes until it has the store.
+    let joins_as_learner = options.is_standby || (options.auto_join && was_left_out);
     if !joins_as_learner {
-        if is_unlisted && (was_forced || options.auto_join) {
+        if was_left_out || (is_unlisted && options.auto_join) {
             // With this marker, the request accepts that the cluster no longer lists this member.
             locked.dir.record_rebuild(RebuildProgress::Requested)?;
         }
@@ -93,6 +94,18 @@ fn request_new_identity(config: &Config, options: &Options, locked: &Locked, pee
         Plan::Wait(wait_reason) => bail!(refusal_text(config, &wait_reason)),
         other => unreachable!("{other:?} is not a plan of a learner"),
     }
+}
+
+/// Returns whether the other members run a restored cluster that has no member of this name. After a lost quorum, one
+/// member restores alone, and the others come back by a rebuild.
+fn is_missing_from_restore(config: &Config) -> Result<bool> {
+    for state in poll::states(config)? {
+        if let Some(data) = state.data.filter(|_| state.was_restored) {
+            // If the name is in use, this member's peer URL is mistyped, or has changed.
+            return Ok(data.members.iter().all(|member| member.name != config.member.name));
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the error text of the command for a reason that would make a start wait.

@@ -7,6 +7,7 @@ use std::path::Path;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::etcdctl::{self, Printed};
 use kuorum_tests::member::Member;
+use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::{Subject, isolated, oracle, workspace};
 use kuorum_tests::{eventually, files, guide, kv};
 use tempfile::TempDir;
@@ -35,7 +36,14 @@ pub(super) struct Site {
 
 /// The pages with the procedures.
 pub(super) fn manual() -> String {
-    let pages = ["disaster-recovery.md", "corruption.md", "snapshots.md", "reference/recovery.md"];
+    let pages = [
+        "disaster-recovery.md",
+        "corruption.md",
+        "snapshots.md",
+        "reference/recovery.md",
+        "clustering.md",
+        "authentication.md",
+    ];
     pages.map(|page| fs::read_to_string(workspace().join("node/docs").join(page)).unwrap()).concat()
 }
 
@@ -45,7 +53,7 @@ pub(super) fn spans(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The flags that a section of the manual gives, of which one begins so.
-fn flags_in(heading: &str, first: &str) -> String {
+pub(super) fn flags_in(heading: &str, first: &str) -> String {
     let page = manual();
     let prose = String::from_iter(guide::section(&page, heading).split("```").step_by(2));
     spans(&prose).find(|span| span.starts_with(first)).expect("the manual has these flags").to_owned()
@@ -209,7 +217,7 @@ impl Site {
     }
 
     /// Starts members with further flags, which their next start does not have.
-    async fn start_once_with(&mut self, numbers: Range<usize>, flags: &str) {
+    pub(super) async fn start_once_with(&mut self, numbers: Range<usize>, flags: &str) {
         let flags = Vec::from_iter(flags.split(' ').map(str::to_owned));
         self.members[numbers.clone()].iter_mut().for_each(|member| member.flags.extend_from_slice(&flags));
         self.start(numbers.clone()).await;
@@ -217,8 +225,25 @@ impl Site {
     }
 
     pub(super) async fn force(&mut self, number: usize) {
-        self.start_once_with(number..number + 1, &flags_in("## Recover from quorum loss", "--force-new-cluster --"))
-            .await;
+        self.force_as_in("## Recover from quorum loss", number).await;
+    }
+
+    /// Forces a member with the flags that this section of the manual gives.
+    pub(super) async fn force_as_in(&mut self, heading: &str, number: usize) {
+        self.start_once_with(number..number + 1, &flags_in(heading, "--force-new-cluster --")).await;
+    }
+
+    /// Ends all members, and gives them other client and peer URLs in all their flags.
+    pub(super) fn move_all(&mut self) {
+        for member in &mut self.members {
+            member.kill();
+            (member.client_port, member.peer_port) = free_ports();
+        }
+        let list = format!("--initial-cluster={}", self.list(0..LEARNER + 1));
+        for member in &mut self.members {
+            member.flags.retain(|flag| !flag.starts_with("--initial-cluster="));
+            member.flags.push(list.clone());
+        }
     }
 
     /// "Restore the cluster from backups", for the voters.
@@ -237,8 +262,9 @@ impl Site {
         self.start_once_with(0..VOTERS, &flags.replace("=ALL", &format!("={}", self.list(0..VOTERS)))).await;
     }
 
-    /// Takes the numbered steps of a status whose survivor is the first member.
+    /// Takes the numbered steps of a status.
     pub(super) async fn take_steps(&mut self, status: &str) {
+        let mut survivor = 0;
         let is_number = |word: &str| word.parse::<u32>().is_ok();
         let steps =
             status.lines().filter_map(|line| line.trim().split_once(". ").filter(|(number, _)| is_number(number)));
@@ -248,17 +274,38 @@ impl Site {
             match words[..] {
                 ["stop", ..] => words.iter().filter_map(|word| number_of(word)).for_each(|at| self.members[at].kill()),
                 ["check" | "keep" | "move", ..] => self.run(span),
-                ["start", "a", ..] => self.start_once_with(0..1, span).await,
-                ["when", ..] => assert!(self.shell(span).stdout.contains("leader"), "{step}"),
-                ["add", name, ..] => {
-                    let number = number_of(name).unwrap();
-                    self.lose(number..number + 1);
-                    self.add(span).await;
+                ["start", name, ..] => {
+                    survivor = number_of(name).unwrap();
+                    self.start_once_with(survivor..survivor + 1, span).await;
                 }
+                ["when", ..] => assert!(self.shell(&self.at(survivor, span)).stdout.contains("leader"), "{step}"),
+                ["rebuild", name, ..] => self.rebuild(number_of(name).unwrap(), survivor, step).await,
                 ["do", "not", ..] => {}
                 _ => panic!("no operator knows this step: {step}\n{status}"),
             }
         }
+    }
+
+    /// Gives a command the endpoint of this member, unless the command has one.
+    fn at(&self, number: usize, command: &str) -> String {
+        if command.contains("--endpoints=") {
+            return command.to_owned();
+        }
+        format!("{command} {}", self.endpoints(number..number + 1))
+    }
+
+    /// Takes the step that brings the member with this number into the cluster of the `survivor`.
+    async fn rebuild(&mut self, number: usize, survivor: usize, step: &str) {
+        self.members[number].kill();
+        let commands = Vec::from_iter(spans(step));
+        let [first @ .., rebuild, added_flags] = &commands[..] else { panic!("{step}") };
+        for command in first {
+            self.run_until_it_works(&self.at(survivor, command)).await;
+        }
+
+        let usual_flags = self.members[number].arguments().join(" ".as_ref()).into_string().unwrap();
+        self.run_until_it_works(&format!("{rebuild} {usual_flags} {added_flags}")).await;
+        self.members[number].start_ready().await;
     }
 
     /// Checks that the cluster has its three voters and its learner, this value, and no critical problem.

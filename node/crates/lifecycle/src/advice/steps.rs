@@ -29,7 +29,7 @@ pub enum Step {
     RemoveFlags,
     /// Give the clients the endpoint of the former standby.
     MoveClients,
-    /// Add a member, and start it without its former data.
+    /// Rebuild a former member, and start it.
     Add(Addition),
     /// The member at these peer URLs has never started. It may be a typo, and may be what has cost the quorum.
     LeaveOut(Vec<String>),
@@ -39,14 +39,14 @@ pub enum Step {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Addition {
     pub name: String,
+    /// The listed peer URLs, or the advertised ones if the member has reported that it has moved.
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// False only if the member has reported that it has no data.
-    pub may_have_data: bool,
+    pub is_standby: bool,
 }
 
 /// Returns the steps, in order, that rebuild the cluster from `survivor`: stop all members, keep their data, start the
-/// survivor alone, and add the others again. For a standby, they are the steps of a failover.
+/// survivor alone, and rebuild the others. For a standby, they are the steps of a failover.
 ///
 /// # Panics
 /// If `states` are not the ones from which [`super::advise`] has chosen the survivor.
@@ -134,11 +134,9 @@ fn step_for_former_member(member: &Member, states: &[MemberState]) -> Step {
         Some(state) => state.name.clone(),
         None => label(member),
     };
-    let has_reported_no_data = state.is_some_and(|state| state.phase == Phase::NoData);
-    Step::Add(Addition {
-        name,
-        peer_urls: member.peer_urls.clone(),
-        is_learner: member.is_learner,
-        may_have_data: !has_reported_no_data,
-    })
+    let peer_urls = match state {
+        Some(state) if state.peer_url_mismatch.is_some() => state.peer_urls.clone(),
+        Some(_) | None => member.peer_urls.clone(),
+    };
+    Step::Add(Addition { name, peer_urls, is_learner: member.is_learner, is_standby: member.is_standby() })
 }

@@ -53,7 +53,7 @@ impl World {
             Advice::BringBack { otherwise, .. } => {
                 self.take_steps(&otherwise, &states, "advice: bring back, or else force")
             }
-            Advice::Force(survivor) => self.take_steps(&survivor, &states, "advice: force"),
+            Advice::Force(survivor) | Advice::Moved(survivor) => self.take_steps(&survivor, &states, "advice: force"),
             Advice::ChooseHistory(survivors) => {
                 let chosen = &survivors[self.random.index(survivors.len())];
                 self.force_survivor(&chosen.name, "advice: choose a history");

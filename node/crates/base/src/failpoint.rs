@@ -60,6 +60,8 @@ pub enum Failpoint {
     RemovalWithoutReadBack,
     /// A restore tries one full backup, and no other.
     RestoreByOneChain,
+    /// `status` advises a restore of backups that only an inference calls another history's.
+    InferenceAdvisesRestore,
     /// A member that is a quorum by itself serves on after a failover.
     LoneVoterServes,
     /// A forced start that was refused is decided anew when a supervisor repeats it.

@@ -6,6 +6,7 @@
 
 use kuorum_base::clock::date;
 use kuorum_base::command::{self, BackupAction, Command};
+use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_member::member_state::BackupReach;
 use kuorum_policy::jobs::backup_plan::is_schedule_failure;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
@@ -260,7 +261,7 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
 
     // A restore discards the cluster's writes, so it is advised only if the cluster can't have those in the backups.
     let is_behind = member_serves_reads(member) && revision < earlier.revision;
-    if !earlier.is_proven && !is_behind {
+    if !earlier.is_proven && !is_behind && !is_enabled(Failpoint::InferenceAdvisesRestore) {
         let text = format!(
             "the target has backups of the history {history:x}, up to revision {}, and the cluster can't tell whether \
              it has their writes",
@@ -312,8 +313,8 @@ fn find_shared_target(remedies: &Remedies<'_>) -> Option<Problem> {
         restore can't choose between them";
     let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptHistory));
     let advice = format!(
-        "stop the cluster that should not run, or give it a --backup-to of its own; if this cluster is the one to keep, \
-         then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
+        "stop the cluster that should not run, or give it a --backup-to of its own; if this cluster is the one to \
+         keep, then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
     );
     Some(problem(Warning, ProblemCode::BackupShared, text, advice))
 }

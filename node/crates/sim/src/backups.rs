@@ -9,8 +9,9 @@
 //!
 //! - `cluster` is the model, and `process` a member's environment on it. `disk` has its local files.
 //! - `bucket` is the target. `faults` has the bad days, and `restore` the operator's restore.
-//! - `checks` has the rules.
+//! - `checks` and `advice` have the rules.
 
+mod advice;
 mod bucket;
 mod checks;
 mod cluster;
@@ -30,7 +31,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use self::bucket::{Bucket, View};
 use self::cluster::{Cluster, Content};
-use self::process::Process;
+use self::process::{Process, Seat};
 use self::restore::Keyring;
 use crate::random::Random;
 
@@ -80,6 +81,8 @@ struct State {
     /// The revision of each content that a cluster has had. Bumps give one content several.
     contents: BTreeSet<Content>,
     keyring: Keyring,
+    /// The members whose disks an operator has yet to replace, one after the other.
+    disks_to_replace: Vec<Seat>,
     /// The sum of the times in which a clock was wrong.
     wrong_clock_ms: u64,
     depth: usize,
@@ -160,6 +163,7 @@ impl State {
             buckets: Default::default(),
             contents: BTreeSet::new(),
             keyring: Keyring::new(),
+            disks_to_replace: Vec::new(),
             wrong_clock_ms: 0,
             depth: 0,
             violation: None,
@@ -210,6 +214,7 @@ impl World {
         let processes = self.running();
         processes.iter().for_each(|process| process.collect());
         self.check_status(&processes);
+        self.check_advice(&processes);
         for process in &processes {
             process.hear(&processes);
             process.step();

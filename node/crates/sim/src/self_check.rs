@@ -129,7 +129,8 @@ const REACHED: [&str; 76] = [
 ];
 
 /// The same for backups. Each is a fault that a release has had.
-const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
+const BACKUP_FAILPOINTS: [(Failpoint, &str); 6] = [
+    (Failpoint::InferenceAdvisesRestore, "loses the writes after"),
     (Failpoint::FirstBackupWaits, "without a fault, the backups are"),
     (Failpoint::NewKeyContinuesChain, "key does not restore"),
     (Failpoint::RehearsalSucceeds, "in place of production"),
@@ -138,7 +139,9 @@ const BACKUP_FAILPOINTS: [(Failpoint, &str); 5] = [
 ];
 const BACKUP_FAILPOINT_SEEDS: u64 = 500;
 
-const REACHED_BY_BACKUPS: [&str; 26] = [
+const REACHED_BY_BACKUPS: [&str; 28] = [
+    "operator: all disks are replaced in turn",
+    "status advises a restore that brings writes back",
     "fault: a verification is killed",
     "fault: a verified backup is corrupted",
     "status is right after a day",

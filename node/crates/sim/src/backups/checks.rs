@@ -296,7 +296,12 @@ impl State {
         let Some(&lost) = last_lost else { return self.count("a removal costs nothing") };
         // The retention clock gains while a clock is ahead, and a backup from a clock that is behind looks older.
         let keep_ms = self.params.schedule.keep_ms.saturating_sub(self.wrong_clock_ms + TICK_MS);
-        let is_promised = cluster.entry(lost).committed_ms + keep_ms > self.now_ms && !object.is_misdated;
+        // The tail segments in a gap expire with the backup that ends the gap.
+        let fulls =
+            self.buckets[bucket].objects.values().filter(|other| other.cluster == seat.cluster && other.is_full());
+        let gap_end = fulls.filter(|full| full.index() >= object.index()).min_by_key(|full| full.index());
+        let is_misdated = object.is_misdated || is_segment && gap_end.is_some_and(|full| full.is_misdated);
+        let is_promised = cluster.entry(lost).committed_ms + keep_ms > self.now_ms && !is_misdated;
         if is_promised || after.last() < before.last() {
             return self.violate(format!("the removal of {id} costs entry {lost}, which the retention promises"));
         }

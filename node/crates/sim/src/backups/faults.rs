@@ -23,6 +23,7 @@ enum Fault {
     Stop,
     CutOff,
     Rebuild,
+    ReplaceAllDisks,
     Outage,
     Corruption,
     ClockJump,
@@ -36,12 +37,13 @@ enum Fault {
 }
 
 /// The frequent ones are there twice.
-const FAULTS: [Fault; 18] = [
+const FAULTS: [Fault; 19] = [
     Fault::Kill,
     Fault::Kill,
     Fault::Stop,
     Fault::CutOff,
     Fault::Rebuild,
+    Fault::ReplaceAllDisks,
     Fault::Outage,
     Fault::Corruption,
     Fault::Corruption,
@@ -182,6 +184,8 @@ impl World {
                 self.start(seat, Start::Plain);
             }
         }
+        self.replace_next_disk();
+
         let mut state = self.state();
         let permille = state.params.fault_permille;
         if !state.is_stormy() || !state.random.permille(permille) {
@@ -209,6 +213,10 @@ impl World {
                 state.buckets[bucket].down_until_ms = state.later_ms(45_000);
                 state.clusters.iter_mut().for_each(|cluster| cluster.is_spared = false);
                 state.count("fault: the target is down");
+            }
+            Fault::ReplaceAllDisks if !is_alone => {
+                let members = 0..state.clusters[seat.cluster].members.len();
+                state.disks_to_replace = members.map(|member| Seat { member, ..seat }).collect();
             }
             Fault::Corruption if params.corrupts_objects => state.corrupt_object(),
             Fault::ClockJump if params.jumps_clocks => state.jump_clock(seat),
@@ -260,6 +268,19 @@ impl World {
         let new = Member::new(member.id, data_dir, committed, member.key);
         *member = Member { down_until_ms: member.down_until_ms, known_directories, ..new };
         state.count("fault: a member is rebuilt");
+    }
+
+    /// Replaces the next disk of a series, as soon as all members run again.
+    fn replace_next_disk(&self) {
+        let mut state = self.state();
+        let is_ready = state.is_stormy() && state.clusters[state.production].members.iter().all(|member| member.is_up);
+        let production = state.production;
+        let Some(seat) = state.disks_to_replace.pop_if(|seat| is_ready && seat.cluster == production) else { return };
+        if state.disks_to_replace.is_empty() {
+            state.count("operator: all disks are replaced in turn");
+        }
+        drop(state);
+        self.rebuild(seat);
     }
 
     /// One member gets the other key. The end of the storm finishes the rotation.
@@ -337,7 +358,9 @@ impl World {
     }
 
     fn lose_all(self: &Arc<Self>, seat: Seat) {
-        let restored = self.restore_production(seat);
+        // Members that start while their target is out of reach bootstrap an empty cluster.
+        let is_restored = self.state().random.permille(800);
+        let restored = if is_restored { self.restore_production(seat) } else { None };
         self.end_production(seat.cluster);
         self.state().count(if restored.is_some() { "operator: a restore" } else { "operator: an empty cluster" });
         // No restore takes less than the clocks differ by.

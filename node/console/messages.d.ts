@@ -55,6 +55,7 @@ export interface Member {
 export interface Status {
   health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;
   policies?: { name: string; mode: string }[]; last_backup?: Backup; last_verified_backup?: Backup; backups_read_ms?: Int64;
+  history?: { id: Int64 };
   events?: { at_ms: Int64; kind: string; text: string; sentence?: string }[];
 }
 export interface Counts { calls?: Int64; reads?: Int64; writes?: Int64; written_bytes?: Int64; errors?: Int64 }

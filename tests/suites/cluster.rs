@@ -23,7 +23,7 @@
 
 mod addresses;
 mod agreement;
-mod auto_join;
+pub(crate) mod auto_join;
 mod catch_up;
 mod closed_port;
 mod copies;

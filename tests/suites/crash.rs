@@ -12,6 +12,7 @@ pub(crate) mod backup;
 mod corrupt_files;
 mod corruption;
 mod histories;
+mod history_id;
 mod interrupted;
 mod keys_from;
 mod keys_namespace;

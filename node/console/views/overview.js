@@ -65,7 +65,7 @@ function Health({ status, isStale }) {
   });
   return html`<div class="heading">
       <h1><i class="dot ${health}" />${title ?? `${problems[0]?.code === 'no-quorum' ? 'This member' : 'The cluster'} is failing requests`}</h1>
-      <span class="muted">cluster ${hexId(status.cluster_id)}</span>
+      <span class="muted">cluster ${hexId(status.cluster_id)}${status.history && `, history ID ${hexId(status.history.id)}`}</span>
     </div>
     ${notices}`;
 }

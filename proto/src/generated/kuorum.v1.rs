@@ -326,7 +326,7 @@ pub struct HistoryRecord {
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The IDs that the cluster had before its forced starts and rollbacks, the newest first.
-    #[prost(fixed64, repeated, tag = "2")]
+    #[prost(uint64, repeated, tag = "2")]
     pub earlier_ids: ::prost::alloc::vec::Vec<u64>,
     /// Whether the ID is that of backups from before feature level 12, which the cluster continues.
     #[prost(bool, tag = "3")]

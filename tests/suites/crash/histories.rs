@@ -18,10 +18,12 @@ fn overlay(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status().unwrap().success());
 }
 
-fn problem(member: &Member, code: &str) -> Option<Value> {
-    let status = kuorum(&["status", "--output=json", "--endpoints", &member.endpoint()]).stdout;
-    let status: Value = serde_json::from_str(&status).unwrap();
-    status["problems"].as_array().unwrap().iter().find(|problem| problem["code"] == code).cloned()
+pub(super) fn status(member: &Member) -> Value {
+    serde_json::from_str(&kuorum(&["status", "--output=json", "--endpoints", &member.endpoint()]).stdout).unwrap()
+}
+
+pub(super) fn problem(member: &Member, code: &str) -> Option<Value> {
+    status(member)["problems"].as_array().unwrap().iter().find(|problem| problem["code"] == code).cloned()
 }
 
 /// Has a member whose history was undone write a little and back up. All commands must then agree on that backup.

@@ -101,7 +101,7 @@ async fn the_commands_follow_the_line_until_the_parent_is_deleted() {
 
     let listed = target.list();
     let (parent, child) = (&listed["clusters"][0], &listed["clusters"][1]);
-    assert_eq!(child["parent"], json!({ "id": parent["id"], "revision": kept }));
+    assert_eq!(child["parent"], json!({ "id": parent["id"], "history": parent["history"], "revision": kept }));
     assert_eq!(child["members"], json!([member.name]));
     assert_eq!(list(&member)["clusters"][1]["parent"], child["parent"]);
 

@@ -11,6 +11,7 @@ use kuorum_tests::{eventually, kv};
 use tempfile::TempDir;
 
 use crate::crash::backup::{PUBLIC_KEY, SECRET_KEY};
+use crate::crash::histories::status;
 
 /// Nobody has its secret key.
 const LOST_KEY: &str = "age1pyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyysjzgfpyyscxl7ka";
@@ -164,13 +165,14 @@ async fn a_rehearsal_in_the_same_target_is_never_restored_in_place_of_production
         "{}",
         production.log_tail()
     );
+    let history_id = status(&production)["history_id"].as_str().unwrap().to_owned();
     production.kill();
     write_and_back_up(&rehearsal, &[]).await;
     rehearsal.kill();
 
     let refused = target.restore(&[]);
     assert!(refused.refusal().contains("Choose one: --restore-cluster"), "{refused:?}");
-    assert!(refused.refusal().contains(&format!("{:x}", header.cluster_id)), "{refused:?}");
+    assert!(refused.refusal().contains(&history_id), "{refused:?}");
 }
 
 #[tokio::test]

@@ -412,8 +412,8 @@ const RESTORE: &[Flag] = &[
     works("restore-revision", Unsigned, "0", "Revision to restore from backups; 0 means the newest."),
     works("restore-time", Text, "", "Point in time to restore from backups, such as 2026-12-19T18:20:00Z or '10m \
         ago'."),
-    works("restore-cluster", Text, "", "Id of the cluster to restore, in hexadecimal, if several clusters share the \
-        backup target."),
+    works("restore-cluster", Text, "", "History ID of the cluster to restore, as `kuorum backup list` shows it, if \
+        several clusters share the backup target."),
     works("restore-identity", Text, "", "Identity file with the secret age key, for encrypted backups."),
     works("restore-without-policy", Bool, "false", "Restore the data alone, without the plugins and the quota."),
     works("skip-hash-check", Bool, "false", "Accept a snapshot without an integrity hash, such as a copied database \

@@ -279,8 +279,8 @@ fn plan_after_removal(situation: &Situation<'_>, own: &OwnData) -> Plan {
     Plan::Leave(own.member)
 }
 
-/// Plans to join a cluster that was restored from the cluster of this member's data, as when a scale-up finds the volume
-/// that a scale-down has left. The data is set aside. Returns `None` if the peers run no such cluster.
+/// Plans to join a cluster that was restored from the cluster of this member's data, as when a scale-up finds the
+/// volume that a scale-down has left. The data is set aside. Returns `None` if the peers run no such cluster.
 ///
 /// The operator has replaced this member's cluster by the restore, and has asked for this member in
 /// `--desired-members`. A member that the restored cluster lists has kept its data by mistake, and is not moved.

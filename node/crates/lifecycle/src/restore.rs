@@ -9,9 +9,9 @@
 //!
 //! A leftover `restoring` means an interrupted restore, whose files are all unusable. A restored cluster is a new
 //! cluster. All its members are made from the same snapshot with the same `--initial-cluster`, so their stores agree.
-//! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. Backups may
-//! grow meanwhile, so members that restore their newest state agree on one (see `claim`). A takeover creates its member
-//! in the same way as a restore (see `takeover`).
+//! The cluster id depends on the snapshot, so the others refuse a member that was restored from another one. Backups
+//! may grow meanwhile, so members that restore their newest state agree on one (see `claim`). A takeover creates its
+//! member in the same way as a restore (see `takeover`).
 
 mod automatic_bump;
 mod claim;
@@ -22,11 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-pub use kuorum_backup::PlannedRestore as Restored;
 use kuorum_backup::restore_input::{
     InitialRaftState, RestoreInput, input_of, is_plugin, keys_of, make_store, open_snapshot, request_of,
 };
-use kuorum_backup::{BackupPlace, BackupReader, FlagStyle, InitialMembers, RestoreChoice, Target};
+use kuorum_backup::{BackupPlace, BackupReader, FlagStyle, InitialMembers, PlannedRestore, RestoreChoice, Target};
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::{info, warn};
 use kuorum_config::{Config, Options, RestoreConfig, RestoreMoment};
@@ -36,9 +35,10 @@ use kuorum_member::member_state::{RestoreClaim, SharedMemberState};
 use kuorum_member::takeover_layout;
 use kuorum_snapshot::parent::Parent;
 use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary};
-use kuorum_state::cluster::{ClusterId, Feature, RESTORED_TERM};
+use kuorum_state::cluster::{BOOTSTRAP_TERM, ClusterId, Feature, RESTORED_TERM};
+use kuorum_store::mvcc::LastApplied;
 use kuorum_store::storage;
-use kuorum_wal::{Disk, FileDisk, Index, Log, LogError, LogOptions, Metadata};
+use kuorum_wal::{Disk, FileDisk, Index, Log, LogEntry, LogError, LogOptions, Metadata};
 
 pub(crate) use self::automatic_bump::AutomaticBump;
 use self::automatic_bump::with_bump;
@@ -46,7 +46,6 @@ use crate::dir::{
     self, DOWNLOAD, FirstStart, Marker, MemberDir, RestoreRecord, STORE_TEMPORARY, current, fence, known_peers,
 };
 use crate::plan::WaitReason;
-use crate::takeover::has_had_leader;
 use crate::wait_log::log_cluster_mismatch;
 
 const ENTRIES_PER_APPEND: usize = 64;
@@ -66,19 +65,19 @@ pub(crate) struct FirstRestore<'a> {
     pub(crate) running: Option<ClusterId>,
     pub(crate) bump: Option<AutomaticBump>,
     /// Returns whether the member's backup target has later writes of the restored cluster. The restore is then stale.
-    pub(crate) is_stale: &'a dyn Fn(Restored) -> bool,
+    pub(crate) is_stale: &'a dyn Fn(PlannedRestore) -> bool,
 }
 
 /// Why a restore at a member's first start has removed its data again.
 #[derive(Clone, Debug)]
 pub(crate) enum Undone {
     /// This state is behind the member's own backups.
-    Stale(Restored),
+    Stale(PlannedRestore),
     /// Another initial member has restored another state of the same backups, and was first.
     Superseded { cluster: ClusterId, ancestry: Option<Ancestry> },
 }
 
-/// What a restore knows of its source, apart from the data.
+/// The facts about a restore's source, apart from the data.
 #[derive(Clone)]
 struct SourceFacts {
     choice: RestoreChoice,
@@ -317,7 +316,7 @@ pub(crate) fn at_first_start(
         let summary = begin(config, with_bump(source, config, guards.bump), &initial)?;
 
         let parent = Parent { bump: from.bump_revision, ..summary.parent };
-        let planned = Restored { cluster: summary.base_cluster_id, parent, choice: facts.choice };
+        let planned = PlannedRestore { cluster: summary.base_cluster_id, parent, choice: facts.choice };
         let own_claim = claim::of((config, guards.options), from, planned, &summary, began_ms);
         undone = find_objection(config, guards, (planned, &summary), own_claim, &facts)?;
         if undone.is_some() {
@@ -346,7 +345,7 @@ pub(crate) fn at_first_start(
 fn find_objection(
     config: &Config,
     guards: FirstRestore<'_>,
-    (planned, summary): (Restored, &RestoreSummary),
+    (planned, summary): (PlannedRestore, &RestoreSummary),
     own_claim: Option<RestoreClaim>,
     facts: &SourceFacts,
 ) -> Result<Option<Undone>> {
@@ -446,8 +445,14 @@ pub(crate) fn of_etcd(config: &Config, source: RestoreInput<'_>, initial: Initia
     finish(&dir, summary, &initial, data_dir_id)
 }
 
-/// Returns the state that `etcdutl snapshot restore` has restored. Its revision bump shows as a compaction at a revision
-/// after the newest write.
+/// Returns whether an etcd cluster has run on the data that ends with these entries. It has not right after
+/// `etcdutl snapshot restore`.
+pub(crate) fn has_had_leader(applied: LastApplied, entries: &[LogEntry]) -> bool {
+    applied.term > BOOTSTRAP_TERM || entries.iter().any(|entry| entry.term > BOOTSTRAP_TERM)
+}
+
+/// Returns the state that `etcdutl snapshot restore` has restored. Its revision bump shows as a compaction at a
+/// revision after the newest write.
 fn parent_of_etcdutl(summary: &RestoreSummary) -> Parent {
     let RestoreSummary { revision, compacted, newest_write, .. } = *summary;
     if compacted == revision && newest_write < revision {

@@ -16,7 +16,7 @@ mod startup_responder;
 use std::time::Duration;
 
 use anyhow::Result;
-use kuorum_backup::restore_input;
+use kuorum_backup::{PlannedRestore, restore_input};
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::warn;
 use kuorum_config::{Config, Options};
@@ -32,7 +32,7 @@ pub use self::startup_responder::StartupResponder;
 use crate::dir::{FirstStart, MemberDir, known_peers};
 use crate::peers::{QUICK_TIMEOUT, poll};
 use crate::plan::{self, Backups, Directory, Flags, ForceFlag, Peer, PeerAnswer, Plan, Situation};
-use crate::restore::{self, Restored};
+use crate::restore;
 use crate::review;
 use crate::running::reconcile;
 use crate::wait_log::WaitLog;
@@ -54,7 +54,7 @@ pub struct StartParts<'a> {
     pub state: &'a SharedMemberState,
     /// Lists the backup target. With `None` it looks for backups of the cluster that the flags would bootstrap. With
     /// the result of a restore, it looks for backups that are newer than that result.
-    pub survey_backups: &'a dyn Fn(Option<Restored>) -> Backups,
+    pub survey_backups: &'a dyn Fn(Option<PlannedRestore>) -> Backups,
     /// Returns the highest revision of any cluster in the backup target, or 0 if the target has no backups.
     pub highest_backed_up: &'a dyn Fn() -> i64,
     pub download: &'a restore::Download<'a>,
@@ -124,7 +124,7 @@ struct Start<'a> {
     earlier_peers: Option<Vec<Peer>>,
     backups: Option<SurveyedBackups>,
     /// The result of a restore that was undone, since it was behind the backups.
-    stale_restore: Option<Restored>,
+    stale_restore: Option<PlannedRestore>,
     /// Since when a forced start has looked for a quorum of the others.
     probing_since: Option<Stopwatch>,
     log: WaitLog,

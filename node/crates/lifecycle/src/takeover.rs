@@ -39,7 +39,7 @@ use kuorum_member::takeover_layout::{LEGACY_DIR, STAGING};
 use kuorum_snapshot::{DATABASE_FILE, EtcdDataDir, RestoreError, RestoreSource, RestoreSummary, SnapshotStatus};
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 use kuorum_store::mvcc::LastApplied;
-use kuorum_wal::{LogEntry, Recovered, Term};
+use kuorum_wal::Recovered;
 
 use self::move_in::DirMove;
 use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, current};
@@ -50,8 +50,6 @@ use crate::salvage::SalvageSource;
 /// The memory for entries that etcd had already applied. They are kept for members that were stopped earlier. The limit
 /// equals that of a running member's Raft log.
 const OLD_ENTRIES_BYTES_MAX: u64 = 64 << 20;
-/// The term of the entries that `etcdutl snapshot restore` writes. Every leader has a higher one.
-const BOOTSTRAP_TERM: Term = Term::new(1);
 
 /// The directories that hold a member's files.
 pub struct DataLocation {
@@ -391,7 +389,7 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
     let Recovered { metadata, mut hard_state, snapshot, mut entries, .. } = log;
 
     // A policy in the database counts only if no etcd cluster has run on the data.
-    if has_had_leader(applied, &entries) {
+    if restore::has_had_leader(applied, &entries) {
         if database.has_policy()? {
             warn!(
                 "etcd's data has the plugins and the quota of an earlier Kuorum cluster; they are not restored, \
@@ -420,12 +418,6 @@ pub fn initial_state(etcd: EtcdDataDir) -> Result<(RestoreSource, InitialRaftSta
     let identity = MemberIdentity { cluster_id: ClusterId(metadata.cluster_id), member_id: MemberId(metadata.node_id) };
     let initial = InitialRaftState { identity, is_new_cluster: false, members, applied, before, entries, hard_state };
     Ok((database, initial))
-}
-
-/// Returns whether an etcd cluster has run on the data that ends with these entries. It has not right after
-/// `etcdutl snapshot restore`.
-pub(crate) fn has_had_leader(applied: LastApplied, entries: &[LogEntry]) -> bool {
-    applied.term > BOOTSTRAP_TERM || entries.iter().any(|entry| entry.term > BOOTSTRAP_TERM)
 }
 
 /// Saves the fingerprint of etcd's database, so that a later start notices if etcd has run on it again.

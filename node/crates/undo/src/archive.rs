@@ -41,7 +41,7 @@ pub(super) struct ArchiveFlags {
     /// disk space as the store.
     #[arg(long, value_name = "URL")]
     pub(super) from: Option<PathBuf>,
-    /// The cluster to read, if several share the backups. See `kuorum backup list`.
+    /// The history ID of the cluster to read, if several share the backups. See `kuorum backup list`.
     #[arg(long, value_name = "ID", value_parser = cluster_id)]
     pub(super) cluster: Option<u64>,
     /// The age secret key, for encrypted backups.

@@ -39,7 +39,7 @@ pub(in crate::cli) struct VerifyArgs {
     /// Verify this one backup, as the child process of a member. The secret keys come from standard input.
     #[arg(long = CHILD_FLAG.trim_start_matches('-'), hide = true)]
     for_member: Option<String>,
-    /// The cluster to restore, if several share the target. See `kuorum backup list`.
+    /// The history ID of the cluster to restore, if several share the target. See `kuorum backup list`.
     #[arg(long = "restore-cluster", alias = "cluster", value_name = "ID", value_parser = cluster_id)]
     cluster: Option<u64>,
     #[command(flatten)]

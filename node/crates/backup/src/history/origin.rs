@@ -9,8 +9,9 @@
 //! ```
 //!
 //! `k` is the digest of the [recipients](crate::format::Keys). A full backup also names its [`Bootstrap`], such as
-//! `+f3c1e90ab+e1a2b3c4d5e6` and perhaps `+o`, its [`Parent`] as `+p`, and its [members](super::names) as `+n`. Older builds ignore
-//! those. Increments leave them out, since some targets put the format and the base into a file name.
+//! `+f3c1e90ab+e1a2b3c4d5e6` and perhaps `+o`, its [`Parent`] as `+p`, and its [members](super::names) as
+//! `+n`. Older builds ignore those. Increments leave them out, since some targets put the format and the base into a
+//! file name.
 //!
 //! A backup without an origin belongs to the branch of its chain. A chain without one belongs to that of its
 //! neighbours, if the entries and revisions rise from one to the next.
@@ -18,7 +19,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-pub(crate) use kuorum_member::history::lower_half;
 use kuorum_snapshot::parent::Parent;
 use kuorum_state::policy::backup::ExistingBackup;
 

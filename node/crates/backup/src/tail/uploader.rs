@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kuorum_base::{info, metrics, warn};
+use kuorum_member::history::lower_half;
 use kuorum_wal::Index;
 
 use crate::context::Context;
 use crate::decision::tail_turn::{SegmentOrder, SegmentOutcome};
 use crate::directory::DirectoryTarget;
-use crate::history::origin::lower_half;
 use crate::history::segments::{LogPoint, Segment, SegmentId};
 use crate::own_directory::BackupDir;
 use crate::spool::{Bookmark, ChecksumAt, SpoolSlice};

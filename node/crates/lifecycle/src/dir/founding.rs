@@ -92,6 +92,11 @@ impl MemberDir {
         self.write(Marker::RestoredFrom, serde_json::to_vec(&(cluster, record)).expect("numbers are always JSON"))
     }
 
+    /// Returns the state that this member has restored `cluster` from, if it has.
+    pub fn restored_from(&self, cluster: ClusterId) -> Option<Parent> {
+        Some(self.restore_record(cluster)?.parent)
+    }
+
     /// Returns the claim with which this member has restored `cluster`, if it has made one.
     pub fn restore_claim(&self, cluster: ClusterId) -> Option<RestoreClaim> {
         self.restore_record(cluster)?.claim

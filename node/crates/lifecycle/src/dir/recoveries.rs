@@ -16,8 +16,6 @@ use std::os::unix::fs::MetadataExt as _;
 use kuorum_base::files::pinned;
 use kuorum_base::warn;
 use kuorum_member::high_water::HighWater;
-use kuorum_snapshot::parent::Parent;
-use kuorum_state::cluster::ClusterId;
 
 use super::{Marker, MemberDir};
 use crate::dropped::Dropped;
@@ -102,15 +100,6 @@ impl MemberDir {
         // First, since a flag that was left behind would undo the drop.
         self.spend_force_flag()?;
         self.write(Marker::Dropped, dropped.to_record())
-    }
-
-    /// Returns the state that `cluster` was restored from, or `None` if it was not restored.
-    ///
-    /// Also returns `None` if the marker can't be read, or an older build has left it from other data. The backups of
-    /// the other members name the parent too.
-    pub fn restored_from(&self, cluster: ClusterId) -> Option<Parent> {
-        let (restored_cluster, parent): (ClusterId, Parent) = self.read_json(Marker::RestoredFrom).ok()??;
-        if restored_cluster == cluster { Some(parent) } else { None }
     }
 
     /// Returns the saved high water of earlier recoveries. It is zero if none is saved, or the marker can't be read.

@@ -37,7 +37,7 @@ pub(crate) enum Agreement {
     Withdraw,
 }
 
-/// Returns a candidate's next step. `others` has the name and the claim of each other member that has answered with one.
+/// Returns a candidate's next step. `others` has the name and the claim of each other member that has made one.
 pub(crate) fn next_step(own: Candidate<'_>, others: &[(&str, RestoreClaim)]) -> Agreement {
     // Members with different restore flags must refuse each other, since only the operator knows which are right.
     let rivals = || others.iter().filter(|(_, claim)| claim.source == own.claim.source);

@@ -225,8 +225,8 @@ pub enum Backups {
     Own(FoundBackups),
     /// The cluster was restored before, and has later backups than `--restore-from`.
     AheadOfRestore(FoundBackups),
-    /// `--backup-to` has later writes than `--restore-from`. `revision` is the newest revision of that source, or `None`
-    /// if the source is a snapshot.
+    /// `--backup-to` has later writes than `--restore-from`. `revision` is the newest revision of that source, or
+    /// `None` if the source is a snapshot.
     AheadOfSource {
         found: FoundBackups,
         revision: Option<i64>,

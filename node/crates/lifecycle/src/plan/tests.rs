@@ -1,6 +1,6 @@
 //! Single situations with their plans, and the rules that hold in every combination.
 
-use kuorum_member::history::DirectoryId;
+use kuorum_member::history::{Ancestry, DirectoryId};
 
 use super::*;
 
@@ -128,6 +128,24 @@ fn a_removed_member_returns_only_if_an_operator_has_asked_for_it() {
     assert_eq!(check(&Directory::Removed(own()), &PLAIN, &[]), Plan::Leave(OWN));
     // A peer that has not applied the removal yet lists the old id.
     assert_eq!(check(&Directory::Removed(own()), &AUTO, &[member(self::history(1))]), Plan::Leave(OWN));
+}
+
+#[test]
+fn a_volume_of_the_parent_joins_a_restored_cluster_only_if_an_operator_has_asked_for_it() {
+    let restored = |parent_directory| {
+        let ancestry = Some(Ancestry::of_directories(vec![parent_directory]));
+        let view = serving(History { ancestry, ..History::new(ClusterId(8)) });
+        PeerAnswer::Member(ClusterView { lists_own_url: false, ..view })
+    };
+    let desired = Flags { is_desired: true, ..AUTO };
+    for directory in [Directory::Intact(own()), Directory::Removed(own())] {
+        let joins = |flags, answers: &[PeerAnswer]| matches!(check(&directory, flags, answers), Plan::Rebuild(_));
+        assert!(joins(&desired, &[restored(1), silent()]));
+        assert!(!joins(&AUTO, &[restored(1)]));
+        assert!(!joins(&desired, &[restored(2)]), "it was restored from another cluster");
+    }
+    let parent_serves = [restored(1), member(history(1))];
+    assert_eq!(check(&Directory::Intact(own()), &desired, &parent_serves), Plan::Serve);
 }
 
 #[test]

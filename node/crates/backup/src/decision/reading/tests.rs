@@ -219,7 +219,7 @@ fn an_empty_cluster_does_not_hide_the_backups_of_a_restored_one() {
     let inventory = inventory(&objects);
     for point in [RestorePoint::Newest, RestorePoint::Time(3 * 60_000)] {
         let refused = chain_shape(&inventory, point).unwrap_err();
-        assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster 3 ("), "{refused}");
+        assert!(refused.contains("Choose one: --cluster 2 (") && refused.contains("), or --cluster 3 ("), "{refused}");
     }
     assert_eq!(chain_shape(&inventory, RestorePoint::Time(2 * 60_000)), Ok((40, 1)));
     assert_eq!(chain_shape(&Inventory::new(&objects, Some(3), &|_| true), RestorePoint::Newest), Ok((1, 1)));
@@ -295,7 +295,7 @@ fn a_rehearsal_is_not_taken_for_the_successor_of_a_cluster_whose_tail_goes_on() 
     assert_eq!(route_without(&objects, &[]).unwrap().chain[0].branch, 2);
     objects.push(segment(100, 103));
     let refused = route_without(&objects, &[]).unwrap_err().text;
-    assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster a ("), "{refused}");
+    assert!(refused.contains("Choose one: --cluster 2 (") && refused.contains("), or --cluster 1 ("), "{refused}");
 }
 
 #[test]
@@ -308,6 +308,13 @@ fn clusters_that_share_a_target_are_distinguished() {
     let chain_shape = |objects: &[ListedObject], cluster, point| {
         chain_shape(&Inventory::new(objects, cluster, &|_| true), point).map(|(revision, _)| revision)
     };
+    // The clusters that the offered history IDs select.
+    let offered = |objects: &[ListedObject], refusal: &str| {
+        let ids = refusal.split("--cluster ").skip(1).map(|rest| rest.split(' ').next().unwrap());
+        let newest_of = |id| chain_shape(objects, Some(id), RestorePoint::Newest).unwrap();
+        let cluster_of = |id| [0xa, 0xb].into_iter().find(|cluster| newest_of(*cluster) == newest_of(id)).unwrap();
+        Vec::from_iter(ids.map(|id| cluster_of(u64::from_str_radix(id, 16).unwrap())))
+    };
     let time = RestorePoint::Time(120_000);
     // The second was restored from revision 5 of the first.
     let mut objects = vec![of(0xa, 1, 5), of(0xa, 2, 9), of(0xb, 3, 7), of(0xb, 4, 9), of(0xb, 5, 11)];
@@ -316,13 +323,13 @@ fn clusters_that_share_a_target_are_distinguished() {
     // The second had a revision 5 too, though no backup of it.
     for shared in [9, 5] {
         let refused = chain_shape(&objects, None, revision(shared)).unwrap_err();
-        assert!(refused.contains("Choose one: --cluster a (") && refused.contains("), or --cluster b ("), "{refused}");
+        assert_eq!(offered(&objects, &refused), [0xa, 0xb], "{refused}");
         assert_eq!(chain_shape(&objects, Some(0xa), revision(shared)), Ok(shared));
     }
     objects.push(of(0xa, 6, 10));
     for point in [RestorePoint::Newest, time] {
         let refused = chain_shape(&objects, None, point).unwrap_err();
-        assert!(refused.contains("Choose one: --cluster b (") && refused.contains("), or --cluster a ("), "{refused}");
+        assert_eq!(offered(&objects, &refused), [0xb, 0xa], "{refused}");
     }
     assert_eq!(
         (

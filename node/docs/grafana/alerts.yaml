@@ -178,15 +178,52 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} was forced or rolled back, and is missing writes that the backups have: see kuorum status"
+          summary: "{{ $labels.instance }} was forced, rolled back or restored from older backups, and is missing writes that the backups have: see kuorum status"
           runbook_url: node/docs/troubleshooting.md#backup-ahead
       - alert: KuorumEarlierHistory
-        expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) > 1
+        expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) > 2
         labels:
           severity: critical
         annotations:
           summary: "The cluster was bootstrapped again, and does not have the data in its own earlier backups: kuorum status says how to restore them"
           runbook_url: node/docs/troubleshooting.md#earlier-history
+      - alert: KuorumUnrelatedBackups
+        expr: max without (instance, pod) (kuorum_problem{code="earlier-history"}) == 2
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backup target has earlier backups whose writes the cluster may lack: see kuorum status"
+          runbook_url: node/docs/troubleshooting.md#earlier-history
+      - alert: KuorumBackupShared
+        expr: max without (instance, pod) (kuorum_problem{code="backup-shared"}) > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "Two clusters write to one backup target: check that clients use only one of them"
+          runbook_url: node/docs/troubleshooting.md#backup-shared
+      - alert: KuorumStaleWatchers
+        expr: max without (instance, pod) (kuorum_problem{code="stale-watchers"}) > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "The cluster was restored without --notify-clients: restart its clients"
+          runbook_url: node/docs/troubleshooting.md#stale-watchers
+      - alert: KuorumPluginOff
+        expr: max without (instance, pod) (kuorum_problem{code="plugin-off"}) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A restore has switched a plugin off: see kuorum status"
+          runbook_url: node/docs/troubleshooting.md#plugin-off
+      - alert: KuorumNoticesPaused
+        expr: max without (instance, pod) (kuorum_problem{code="notices-paused"}) > 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A restore has paused the notices of a plugin: see kuorum status"
+          runbook_url: node/docs/troubleshooting.md#notices-paused
       - alert: KuorumBackupGap
         # A gap is often found right after a restart, before the counter was scraped at 0. The second part sees that.
         expr: increase(kuorum_backup_gaps_total[1h]) > 0 or (kuorum_backup_gaps_total > 0 and time() - process_start_time_seconds < 3600)

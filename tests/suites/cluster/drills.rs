@@ -14,6 +14,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::network::{Condition, Network};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
+use kuorum_tests::ports::free_ports;
 use kuorum_tests::random::Random;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
@@ -27,8 +28,8 @@ use crate::cluster::{Watching, corruption, repair, waiting};
 use crate::plugin::simulated::ShortenedClock;
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str =
-    "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,plaintext,closed-port,unreadable";
+const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,shared-target,stale-watchers,\
+    restored-plugins,plaintext,closed-port,unreadable";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -41,6 +42,9 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("backups", backups().boxed_local()),
         ("backup-ahead", backup_ahead(&[]).boxed_local()),
         ("forced-behind", backup_ahead(&["--force-new-cluster"]).boxed_local()),
+        ("shared-target", shared_target().boxed_local()),
+        ("stale-watchers", stale_watchers().boxed_local()),
+        ("restored-plugins", restored_plugins().boxed_local()),
         ("plaintext", plaintext().boxed_local()),
         ("lost-member", lost_member().boxed_local()),
         ("closed-port", closed_port().boxed_local()),
@@ -524,6 +528,57 @@ async fn backup_ahead(flags: &[&str]) {
     site.run(&format!("kuorum keys restore {source} --other-cluster --yes"));
     assert!(site.run("kuorum keys get last").contains("write"));
     site.follows(&problem);
+    site.recovers().await;
+}
+
+/// A rehearsal runs with production's target.
+async fn shared_target() {
+    let target = tempfile::tempdir().unwrap();
+    let [backup_to, restore_from] =
+        ["backup-to", "restore-from"].map(|flag| format!("--{flag}={}", target.path().display()));
+    let mut site = Site::started(1, &[&backup_to]).await;
+    site.cluster.client(0).put("key", "real").await.unwrap();
+    site.run("kuorum backup now");
+    let mut rehearsal = Site::started(1, &[&backup_to, &restore_from, "--notify-clients"]).await;
+    rehearsal.run("kuorum backup now");
+    rehearsal.cluster.kill();
+    let problem = site.sees(&["backup-shared"]).await;
+    site.follows(&problem);
+    site.recovers().await;
+}
+
+/// Replaces the data of the only member by a snapshot of it.
+async fn restore_snapshot(mut site: Site, flags: &[&str]) -> Site {
+    site.cluster.client(0).put("key", "value").await.unwrap();
+    site.run("kuorum snapshot save saved.db");
+    let member = &mut site.cluster.members[0];
+    member.kill();
+    fs::remove_dir_all(member.data_dir()).unwrap();
+    member.flags.push(format!("--restore-from={}", member.home().join("saved.db").display()));
+    member.flags.extend(flags.iter().map(ToString::to_string));
+    site.start().await
+}
+
+async fn stale_watchers() {
+    let mut site = restore_snapshot(Site::started(1, &[]).await, &[]).await;
+    says(&site.sees(&["stale-watchers"]).await, "restart those clients");
+    site.set(0, "later", true);
+    site.recovers().await;
+}
+
+async fn restored_plugins() {
+    let target = tempfile::tempdir().unwrap();
+    let site = Site::started(1, &[&format!("--plugin-dirs=archive={}", target.path().display())]).await;
+    let webhook = format!("--http webhook=http://127.0.0.1:{}", free_ports().0);
+    let forecast = format!("{webhook} --config-json '{}'", json!({ "warn": { "quota_percent": 80 } }));
+    for (name, grant) in [("backup-dir", "--files backups=archive"), ("quota-forecast", &forecast)] {
+        site.run(&format!("kuorum plugin load builtin:{name} {grant} && kuorum plugin activate {name}"));
+    }
+    let mut site = restore_snapshot(site, &["--notify-clients"]).await;
+    let paused = site.sees(&["notices-paused", "plugin-off"]).await;
+    site.follows(&paused);
+    let off = site.sees(&["plugin-off"]).await;
+    site.follows(&off);
     site.recovers().await;
 }
 

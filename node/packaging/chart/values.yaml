@@ -55,7 +55,7 @@ backup:
 policiesConfigMap: ""
 
 # Bootstraps the cluster from backups, such as {from: "s3://BUCKET/PREFIX"} or {from: /backups}. The keys are the --restore-... flags:
-# from, revision, time, cluster, identity and settings. Backup plugins come back off, and a job turns on those in the list
+# from, revision, time, cluster, identity and settings. A backup-target plugin comes back off, and a job turns on those in the list
 # `activate`, which must be plugins that the backed-up cluster had. backup.to needs no such step.
 # Only a new cluster is restored. Without this value, pods that have lost all volumes wait beside their backups.
 restore: {}

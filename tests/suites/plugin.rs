@@ -17,6 +17,8 @@
 //! | `identities` | the credentials that such a URL finds: roles, profiles, Azure's identities |
 //! | `verification` | checks of backups: killed, daily, and by the command |
 //! | `restored` | plugins and the quota after a restore |
+//! | `complete_restore` | all that a cluster reports, before and after a restore by each route |
+//! | `after_restore` | the feature level, the backup schedule and the warnings of a restored or migrated cluster |
 //! | `second_place` | copies of backups, and a restore from a plugin at the first start |
 //! | `simulated` | plugins on a virtual clock, compared with a real member |
 //! | `recorded` | requests that are recorded and replayed |
@@ -44,11 +46,13 @@
 
 mod activation;
 mod admission;
+mod after_restore;
 mod azure;
 mod backups;
 mod builtin;
 mod command_line;
 mod compaction;
+mod complete_restore;
 mod cookbook;
 mod dashboard;
 mod declared;

@@ -10,6 +10,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
+use crate::plugin::after_restore::has_warning;
 use crate::plugin::{component, inspected, load, prepared, put, slot, stands};
 
 /// The flags of a restore for a member that has not started.
@@ -22,16 +23,17 @@ fn flags_of(member: &Member) -> Vec<String> {
     vec![format!("--name={name}"), format!("--data-dir={dir}"), format!("--initial-advertise-peer-urls={url}"), cluster]
 }
 
-fn restore(member: &Member, source: &Path, words: &[&str]) -> Printed {
+pub(super) fn restore(member: &Member, source: &Path, words: &[&str]) -> Printed {
     let flags = flags_of(member);
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     run_with(&[], &[&["snapshot", "restore", source.to_str().unwrap(), "-w", "json"], &flags[..], words].concat())
 }
 
-fn restore_with_etcdutl(member: &Member, file: &Path) {
+pub(super) fn restore_with_etcdutl(member: &Member, file: &Path, words: &[&str]) {
     let flags = flags_of(member);
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let restored = etcdutl(member.home(), &[&["snapshot", "restore", file.to_str().unwrap()], &flags[..]].concat());
+    let command = ["snapshot", "restore", file.to_str().unwrap()];
+    let restored = etcdutl(member.home(), &[&command, &flags[..], words].concat());
     assert!(restored.success, "{restored:?}");
 }
 
@@ -105,17 +107,20 @@ async fn a_policy_passes_through_etcdutl_and_is_stale_once_etcd_has_written() {
     put(&source, 0, "key", "1").await.unwrap();
     let file = save(&source.members[0].endpoint(), source.members[0].home(), "saved.db");
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-    restore_with_etcdutl(&cluster.members[0], &file);
+    restore_with_etcdutl(&cluster.members[0], &file, &[]);
     cluster.start().await;
     assert_in_force(&cluster).await;
 
     let mut etcd = Member::new(&Subject::etcd(), &[]);
-    restore_with_etcdutl(&etcd, &file);
+    restore_with_etcdutl(&etcd, &file, &[]);
     etcd.start_ready().await;
     assert!(etcdctl(&etcd.endpoint(), &["put", "key", "2"]).success);
-    let stale = policy_of(&save(&etcd.endpoint(), etcd.home(), "saved.db"), &[]);
+    let mut from_etcd = Member::new(&Subject::kuorum(), &[]);
+    let stale = restore(&from_etcd, &save(&etcd.endpoint(), etcd.home(), "saved.db"), &[]).json()["policy"].take();
     assert_eq!((&stale["state"], &stale["plugins"][0]["mode"]), (&json!("stale"), &json!("off")));
     assert_eq!(stale["quotaCommand"], "kuorum quota set 3221225472");
+    from_etcd.start_ready().await;
+    assert!(has_warning(&from_etcd, "plugin-off"));
     etcd.kill();
     etcd.subject = Subject::kuorum();
     etcd.start_ready().await;

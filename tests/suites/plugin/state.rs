@@ -6,10 +6,11 @@ use kuorum_tests::eventually;
 use kuorum_tests::guide::pin_dependencies;
 use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, kuorum};
+use kuorum_tests::plugin_command::{ask, backup};
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
+use crate::plugin::after_restore::has_warning;
 use crate::plugin::compaction::{OLD_WITHIN, compacted, is_compacted_to, stays_compacted_to, write};
 use crate::plugin::cookbook::recipe;
 use crate::plugin::languages::built;
@@ -68,7 +69,7 @@ async fn only_the_enforced_revision_changes_the_state_and_a_restore_brings_it_ba
     eventually!(has_decided(&restored, 0, "own", "saw a,b"), "the restored plugin is off");
     assert_eq!(state_of(&restored, 0, "own"), state);
     put(&restored, 0, "/closed/a", "").await.unwrap_err();
-    let is_paused = || kuorum(&["status", "--endpoints", &restored.members[0].endpoint()]).out.contains("are paused");
+    let is_paused = || has_warning(&restored.members[0], "notices-paused");
     ask(&restored.members[0], &["activate", "own", "--accept-loss"]).json();
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert!(is_paused() && webhook.asked().len() == posted);

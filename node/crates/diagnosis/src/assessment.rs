@@ -5,7 +5,8 @@ use std::cmp::Reverse;
 use kuorum_lifecycle::advice::label;
 use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
-    Backup, ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, PluginMode, PolicyStatus, Severity,
+    Backup, ClusterAlarm, ClusterStatusResponse, HistoryRecord, MemberReport, MemberStatus, PluginMode, PolicyStatus,
+    Severity, SwitchedOff,
 };
 use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
@@ -32,6 +33,9 @@ pub struct Observation {
     pub quota_warning: Option<String>,
     /// The revisions of all plugins, including those that are off.
     pub policies: Vec<PolicyStatus>,
+    /// The plugins that a restore has switched off.
+    pub switched_off: Vec<SwitchedOff>,
+    pub history: Option<HistoryRecord>,
     /// The URL at which the operator reaches the serving member, for the commands in advice. May be empty.
     pub endpoint: String,
 }
@@ -69,6 +73,8 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
         alarms: observation.alarms,
         quota_warning: observation.quota_warning,
         policies,
+        switched_off: observation.switched_off,
+        history: observation.history,
         now_ms: observation.now_ms,
         events: merge_events(event_lists.into_iter()),
         ..ClusterStatusResponse::default()
@@ -206,6 +212,8 @@ mod tests {
             alarms: Vec::new(),
             quota_warning: None,
             policies: Vec::new(),
+            switched_off: Vec::new(),
+            history: None,
             endpoint: String::new(),
         })
     }

@@ -145,6 +145,16 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::BackupOld => ("sees that the last backup is over two days old", "no longer warns of an old backup"),
         Code::BackupRecipients => ("does not encrypt its backups", "no longer warns of plaintext backups"),
         Code::BackupUnverified => ("can't read the newest backups", "no longer warns of unreadable backups"),
+        Code::BackupShared => {
+            ("sees that another cluster writes to the backup target", "no longer warns of a shared backup target")
+        }
+        Code::StaleWatchers => {
+            ("warns that clients may have missed the restore", "no longer warns that clients missed the restore")
+        }
+        Code::PluginOff => {
+            ("sees a plugin that the restore has switched off", "no longer warns of a plugin that is off")
+        }
+        Code::NoticesPaused => ("posts no notices since the restore", "no longer warns of paused notices"),
         _ => return None,
     };
     Some(words)

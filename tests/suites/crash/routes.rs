@@ -176,6 +176,27 @@ async fn a_rehearsal_in_the_same_target_is_never_restored_in_place_of_production
 }
 
 #[tokio::test]
+async fn a_lost_first_backup_for_a_new_key_is_replaced_without_a_write() {
+    let (target, key) = (Target::new(), tempfile::NamedTempFile::new().unwrap());
+    fs::write(&key, SECRET_KEY).unwrap();
+    let mut member = target.member(&["--backup-tail-interval=0", &format!("--backup-recipients={LOST_KEY}")]).await;
+    write_and_back_up(&member, &[]).await;
+    member.client().put("k", "for the last increment of the old chain").await.unwrap();
+    *member.flags.last_mut().unwrap() = format!("--backup-recipients={PUBLIC_KEY}");
+    member.restart().await;
+    let opens = || target.restore(&[&format!("--restore-identity={}", key.path().display())]).code == 0;
+    eventually!(opens(), "{}", member.log_tail());
+    // The listing makes the member record that its recipients have a chain.
+    kuorum(&["backup", "list", "--endpoints", &member.endpoint()]);
+
+    member.kill();
+    fs::remove_dir_all(target.files("-full").pop().unwrap().parent().unwrap()).unwrap();
+    assert!(!opens());
+    member.start_ready().await;
+    eventually!(opens(), "{}", member.log_tail());
+}
+
+#[tokio::test]
 async fn turning_encryption_on_or_off_loses_nothing_in_silence() {
     let (target, key) = (Target::new(), tempfile::NamedTempFile::new().unwrap());
     fs::write(&key, SECRET_KEY).unwrap();

@@ -19,11 +19,13 @@ pub(super) struct ChainKeys {
     of_full: Option<Keys>,
     /// True if this member's keys allow it to continue the newest chain.
     pub(super) fit: bool,
+    /// True if the newest backup was encrypted for this member's keys. No member with other keys has written since.
+    pub(super) are_newest: bool,
 }
 
 impl ChainKeys {
     pub(super) fn new(recipients: &[Recipient]) -> Self {
-        Self { own: Keys::of_recipients(recipients), of_full: None, fit: true }
+        Self { own: Keys::of_recipients(recipients), of_full: None, fit: true, are_newest: false }
     }
 
     /// Returns true if this member encrypts for other keys than the newest chain, or only one of the two is encrypted.
@@ -46,6 +48,7 @@ impl BackupRunner {
         let objects = chain.iter().filter_map(|backup| self.listing.object(&backup.id));
         let chain_keys: Vec<Keys> = objects.map(Keys::of).collect();
         self.keys.of_full = chain_keys.first().copied();
+        self.keys.are_newest = chain_keys.last() == Some(&self.keys.own);
         self.keys.fit = upload::fits_chain(self.keys.own, chain_keys.into_iter());
 
         let trouble = if !self.keys.fit {

@@ -245,7 +245,8 @@ impl BackupRunner {
     /// `None` if an increment will do, or if there is no backup.
     pub(super) fn chain_end(&self) -> Option<ChainEnd> {
         let newest = self.listing.newest.as_ref()?;
-        let are_recipients_new = self.state.recipients() != self.keys.own.digest();
+        // Recipients count as new again if their first full backup is lost, and the old chain is the newest once more.
+        let are_recipients_new = self.state.recipients() != self.keys.own.digest() || self.keys.are_newest;
         let has_gap = !self.deps.spool.lock().has_all_after(Index::new(newest.index));
         let is_misdated = newest.is_misdated(self.deps.unix_ms());
 

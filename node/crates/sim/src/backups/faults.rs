@@ -37,12 +37,13 @@ enum Fault {
 }
 
 /// The frequent ones are there twice.
-const FAULTS: [Fault; 19] = [
+const FAULTS: [Fault; 20] = [
     Fault::Kill,
     Fault::Kill,
     Fault::Stop,
     Fault::CutOff,
     Fault::Rebuild,
+    Fault::ReplaceAllDisks,
     Fault::ReplaceAllDisks,
     Fault::Outage,
     Fault::Corruption,

@@ -77,7 +77,7 @@ fn print_table(status: &UpgradeStatusResponse) {
 
     output::line(&format!("feature level: {}", status.level));
     if status.level == 0 {
-        output::line("level 0 is normal after a takeover from etcd, or an upgrade from a build without feature levels");
+        output::line("level 0 is normal until a new cluster has all its members, or an upgrade is finalized");
     }
 
     for member in &status.members {

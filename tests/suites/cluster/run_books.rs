@@ -231,6 +231,8 @@ async fn the_way_back_leads_to_the_data_that_etcd_had() {
 async fn data_beside_the_directory_member_moves_in() {
     for mut site in sites() {
         site.serves(Subject::etcd(), "", "of etcd").await;
+        // Only builds of level 0 have made this layout.
+        site.member.flags.push("--max-feature-level=0".to_owned());
         site.kuorum_serves("of etcd", "1").await;
         site.lay_out_beside();
         site.sh("cp -a . ../copy; rm -r kuorum member; cp -a ../copy/kuorum .; sleep 0.1; cp -a ../copy/member .");

@@ -273,7 +273,15 @@ fn summarize(members: Vec<UpgradeMember>) -> UpgradeStatusResponse {
     let is_begun = builds(&members).any(|build| build.marked_level > level);
     let lagging = labels_of(&members, |build| build.level < level);
     let waiting = labels_of(&members, |build| build.conversion() == ValueConversion::WaitsForSpace);
+    let is_only_unreachable = members.iter().filter_map(known).all(|level_max| level_max >= level);
     let next = match ready {
+        Err(_) if is_final && is_only_unreachable => {
+            let unreachable: Vec<String> = members.iter().filter(|member| !member.is_reachable).map(label).collect();
+            format!(
+                "start {}, which is unreachable; the cluster is at the highest feature level",
+                unreachable.join(", ")
+            )
+        }
         Err(wait_reasons) if is_final => wait_reasons.to_string(),
         Err(wait_reasons) => format!("{wait_reasons}; then run `kuorum upgrade finalize`"),
         Ok(()) if !lagging.is_empty() => {
@@ -306,7 +314,7 @@ mod tests {
         let down = UpgradeMember { id: 0xa, name: "n2".into(), ..UpgradeMember::default() };
         let old = UpgradeMember { is_reachable: true, ..down.clone() };
         for (other, expected, next) in [
-            (down, (0, None, false), "member n2 (a) is unreachable: start it"),
+            (down.clone(), (0, None, false), "member n2 (a) is unreachable: start it"),
             (old, (0, Some(0), false), "member n2 (a) runs an old build: restart it"),
             (new(0, 0, 0), (0, Some(0), false), "member 0 accepts feature levels up to 0"),
             (new(0, 0, max + 1), (0, Some(max), false), "member 0 accepts feature levels up to"),
@@ -319,5 +327,6 @@ mod tests {
             assert!(status.next.starts_with(next), "{status:?}");
         }
         assert!(summarize(vec![new(max, max, max)]).next.starts_with("nothing"));
+        assert!(summarize(vec![new(max, max, max), down]).next.starts_with("start member n2 (a), which"));
     }
 }

@@ -18,7 +18,7 @@ pub(crate) const SIZE_BYTES_MIN: u64 = 1 << 20;
 /// The largest quota that can be set. The API reports it as a signed number.
 const SIZE_BYTES_MAX: u64 = i64::MAX.cast_unsigned();
 /// The low 16 bits of a size that a member has set for data from etcd. The mark is part of the number, since a cluster
-/// is at feature level 0 after a takeover. Builds that do not know it enforce the size like any other.
+/// begins at feature level 0 after a takeover. Builds that do not know it enforce the size like any other.
 const INHERITED_MARK: u64 = 0xe7cd;
 
 /// The state as of the last applied entry. Cheap to clone. Only apply changes it, but see [`Quota::anticipate`].

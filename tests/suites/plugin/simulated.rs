@@ -44,7 +44,8 @@ const COMPACTS: Configured = Configured {
     name: "compaction-load-aware",
     config: r#"{"keep": {"minutes": 0, "revisions": 0}, "windows": [{"from": "02:40", "to": "01:38"}], "check_seconds": 2}"#,
 };
-const BACKS_UP: Configured = Configured { name: "tiny-backup-schedule", config: r#"{"hours": 1, "keep": 3}"# };
+/// A full backup and the increment before it may have the same date, so `keep` must not separate them.
+const BACKS_UP: Configured = Configured { name: "tiny-backup-schedule", config: r#"{"hours": 1, "keep": 2}"# };
 
 /// Starts the time of day at START, and moves both clocks ahead by a second for each byte of the file AHEAD. Timed waits are
 /// cut short, so that every thread notices a jump at once.
@@ -259,8 +260,8 @@ fn a_real_member_compacts_as_simulated() {
 #[test]
 #[ignore = "slow"]
 fn a_real_member_backs_up_and_deletes_as_simulated() {
-    // The plugin keeps three backups, and the host their bases too.
-    assert_eq!(block_on(compare(BACKS_UP)).backups, ["r3-full", "r5-full", "r5-increment", "r7-full", "r7-increment"]);
+    // The plugin keeps two backups, and the host their bases too.
+    assert_eq!(block_on(compare(BACKS_UP)).backups, ["r5-full", "r7-full", "r7-increment"]);
 }
 
 #[tokio::test]

@@ -37,11 +37,13 @@ pub(crate) struct Force<'a> {
     pub(crate) known: HighWater,
     /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
     pub(crate) bump_revision: u64,
+    /// True if the start only repeats the flag on a lone member, whose backups then continue.
+    pub(crate) keeps_history: bool,
 }
 
 /// Drops the other members, so that this one is a cluster of its own. Returns the changed data.
 pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
-    let Force { own, role, flag, known, bump_revision } = *force;
+    let Force { own, role, flag, known, bump_revision, keeps_history } = *force;
     let member_id = own.member;
 
     // A bump that is too large is refused before anything changes.
@@ -85,7 +87,9 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
         );
     }
 
-    fork_backups(&data, &history, bump_revision)?;
+    if !keeps_history {
+        fork_backups(&data, &history, bump_revision)?;
+    }
     let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
     drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
 

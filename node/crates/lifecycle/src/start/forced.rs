@@ -80,7 +80,10 @@ impl Start<'_> {
         }
 
         let flag = inspection.force_flag;
-        let forced_start = Force { own, role: inspection.forced_role, flag, known, bump_revision };
+        let role = inspection.forced_role;
+        let is_leftover = flag == ForceFlag::Used && role == ForcedRole::Alone && is_intact(&data, inspection);
+        let keeps_history = is_leftover && bump_revision == 0 && !has_moved;
+        let forced_start = Force { own, role, flag, known, bump_revision, keeps_history };
         let data = force::run(&location.config, data, &forced_start)?;
         if flag == ForceFlag::Spent {
             self.parts.state.update(|state| state.has_leftover_force = false);
@@ -124,8 +127,7 @@ impl Start<'_> {
     /// Returns whether `--force-new-cluster` with `--notify-clients` has already acted on this directory, so that the
     /// data is intact and there is no other member to drop.
     fn is_repetition(&self, data: &DataDir, inspection: &Inspection) -> Result<bool> {
-        let has_opened_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
-        let is_intact = has_opened_intact && !data.dir.has(Marker::Corrupt);
+        let is_intact = is_intact(data, inspection);
         let is_alone = matches!(inspection.forced_role, ForcedRole::Alone | ForcedRole::Copy);
 
         Ok(self.parts.options.has_automatic_bump && is_intact && is_alone && data.dir.has_notified_in_place()?)
@@ -143,4 +145,10 @@ impl Start<'_> {
             std::thread::sleep(DISK_RETRY_DELAY);
         }
     }
+}
+
+/// Returns whether the data has opened whole, and no corruption is on record.
+fn is_intact(data: &DataDir, inspection: &Inspection) -> bool {
+    let has_opened_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
+    has_opened_intact && !data.dir.has(Marker::Corrupt)
 }

@@ -205,7 +205,7 @@ fn print_table(inventory: &Inventory, clusters: &[BackupCluster]) {
 }
 
 fn print_clusters(clusters: &[BackupCluster]) {
-    for cluster in clusters.iter().filter(|cluster| clusters.len() > 1 || cluster.parent.is_some()) {
+    for cluster in clusters {
         output::say(&format!("History {:x}: {}", cluster.history, describe_cluster(cluster)));
     }
     if clusters.len() > 1 {

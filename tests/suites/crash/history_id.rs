@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use kuorum_tests::cluster::Cluster;
+use kuorum_tests::login::{self, make_all};
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
@@ -16,6 +17,7 @@ use crate::crash::snapshot::{done, kuorum};
 
 /// With these flags a new member gets a Raft snapshot, and so never sees the entries of earlier members.
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+const FORCE: &str = "--force-new-cluster";
 
 fn history_id(member: &Member) -> String {
     status(member)["history_id"].as_str().unwrap().to_owned()
@@ -40,8 +42,19 @@ async fn value(member: &Member) -> String {
     String::from_utf8(found.kvs[0].value.to_vec()).unwrap()
 }
 
-/// Backs up the values `old` and `new`. Returns the stopped member, and a copy of the target that has only `old`.
-async fn member_with_old_copy(target: &Target) -> (Member, Target) {
+/// Waits until `status` says that the backups of this history have writes that the member lacks.
+async fn check_reports_writes_of(member: &Member, history_id: &str) {
+    eventually!(every = POLL, problem(member, "backup-ahead").is_some(), "{}", member.log_tail());
+    let reported = problem(member, "backup-ahead").unwrap();
+    assert!(reported["advice"].as_str().unwrap().contains(history_id), "{reported}");
+}
+
+async fn put_new(member: &Member) {
+    put(member, "new").await;
+}
+
+/// Backs up the value `old`, and then a change. Returns the wiped member, and a copy of the target without the change.
+async fn member_with_old_copy(target: &Target, change: impl AsyncFn(&Member)) -> (Member, Target) {
     let mut member = target.member().await;
     put(&member, "old").await;
     now(&member, &[]);
@@ -51,7 +64,7 @@ async fn member_with_old_copy(target: &Target) -> (Member, Target) {
     files::copy(&target.dir, &copy.dir);
 
     member.restart().await;
-    put(&member, "new").await;
+    change(&member).await;
     now(&member, &[]);
     wipe(&mut member);
     (member, copy)
@@ -82,6 +95,7 @@ async fn the_id_outlasts_all_disks() {
         assert_eq!((history_id(member), problem(member, "earlier-history")), (id.clone(), None));
     }
     assert_eq!(histories(&target.list()), [&id]);
+    assert!(kuorum(&["backup", "list", target.dir.to_str().unwrap()]).stderr.contains(&id));
     assert_eq!(target.value(&[]).await, "new");
 }
 
@@ -92,7 +106,7 @@ async fn a_restore_and_a_forced_start_renew_the_id_that_every_command_prints() {
     let mut member = target.member().await;
     let usual = member.flags.clone();
     let mut ids = Vec::new();
-    for recovery in [restore_from(&target.dir), "--force-new-cluster".to_owned(), "--log-level=info".to_owned()] {
+    for recovery in [restore_from(&target.dir), FORCE.to_owned(), FORCE.to_owned()] {
         put(&member, &ids.len().to_string()).await;
         now(&member, &[]);
         ids.push(history_id(&member));
@@ -104,7 +118,7 @@ async fn a_restore_and_a_forced_start_renew_the_id_that_every_command_prints() {
         member.restart().await;
     }
 
-    assert_eq!(history_id(&member), ids[2], "a plain restart keeps the ID");
+    assert_eq!(history_id(&member), ids[2], "a flag that is left behind keeps the ID");
     assert_eq!(histories(&target.list()), ids);
     assert_eq!(histories(&list(&member)).last().unwrap(), &ids[2]);
     let printed_status = kuorum(&["status", "--endpoints", &member.endpoint()]).stdout;
@@ -139,7 +153,7 @@ async fn a_cluster_that_is_finalized_continues_the_chain_of_its_backups() {
 #[ignore = "slow"]
 async fn a_restore_from_an_old_copy_stops_until_the_operator_chooses() {
     let target = Target::new();
-    let (mut member, copy) = member_with_old_copy(&target).await;
+    let (mut member, copy) = member_with_old_copy(&target, put_new).await;
     member.flags.push(restore_from(&copy.dir));
     member.start();
     member.wait_for_log("--backup-to has later writes than --restore-from");
@@ -155,12 +169,64 @@ async fn a_restore_from_an_old_copy_stops_until_the_operator_chooses() {
 #[ignore = "slow"]
 async fn a_cluster_that_was_restored_offline_from_an_old_copy_reports_the_later_writes() {
     let target = Target::new();
-    let (mut member, copy) = member_with_old_copy(&target).await;
+    let (mut member, copy) = member_with_old_copy(&target, put_new).await;
     done(copy.restore(&member, &["--notify-clients"]));
     member.restart().await;
     eventually!(every = POLL, problem(&member, "backup-ahead").is_some(), "{}", member.log_tail());
     let reported = problem(&member, "backup-ahead").unwrap();
     assert!(reported["text"].as_str().unwrap().contains("up to revision 3"), "{reported}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_later_change_of_users_stops_a_restore_too() {
+    let target = Target::new();
+    let (mut member, copy) = member_with_old_copy(&target, async |member| {
+        make_all(&member.client().channel, &[login::add_user("later", "")], None).await;
+    })
+    .await;
+    member.flags.push(restore_from(&copy.dir));
+    member.start();
+    member.wait_for_log("--backup-to has later writes than --restore-from");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_snapshot_that_is_restored_on_new_machines_reports_the_later_writes() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    put(&member, "old").await;
+    let file = target.home.path().join("old.db");
+    done(kuorum(&["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]));
+    put(&member, "new").await;
+    now(&member, &[]);
+    let lost_id = history_id(&member);
+    member.kill();
+
+    let restored = Member::started(&Subject::kuorum(), &[&target.flag, &restore_from(&file)]).await;
+    check_reports_writes_of(&restored, &lost_id).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_forced_member_reports_the_writes_of_one_that_was_forced_before_it() {
+    let target = Target::new();
+    let mut cluster = Cluster::started(&Subject::kuorum(), 2, &[&target.flag]).await;
+    put(&cluster.members[0], "shared").await;
+    cluster.members.iter().for_each(|member| drop(now(member, &[])));
+    cluster.kill();
+    let [first, second] = &mut cluster.members[..] else { unreachable!() };
+
+    first.flags.push(FORCE.to_owned());
+    first.restart().await;
+    put(first, "only here").await;
+    now(first, &[]);
+    let lost_id = history_id(first);
+    first.kill();
+
+    second.flags.push(FORCE.to_owned());
+    second.restart().await;
+    check_reports_writes_of(second, &lost_id).await;
 }
 
 #[tokio::test]

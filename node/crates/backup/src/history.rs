@@ -54,6 +54,8 @@ pub(crate) struct Branch {
     pub(crate) cluster: u64,
     /// The most advanced backup or tail segment.
     pub(crate) newest: ExistingBackup,
+    /// The checksum of the last change in `newest`. `None` if it has none, or does not record it.
+    pub(crate) last_change: Option<u32>,
     /// The id of the newest verification marker.
     pub(crate) marker: Option<String>,
     /// Each [`Bootstrap::initial_member`]. Empty if older builds have taken all full backups.
@@ -79,6 +81,7 @@ impl Branch {
             id: first.branch,
             cluster,
             newest: first.clone(),
+            last_change: None,
             marker: None,
             initial_members: BTreeSet::new(),
             dates_ms: Vec::new(),
@@ -94,8 +97,9 @@ impl Branch {
 
     /// Adds a backup to the summary. `origin` is `None` for the backup of an older build.
     fn add(&mut self, backup: &ExistingBackup, origin: Option<BackupOrigin>) {
-        if backup.order() > self.newest.order() {
+        if backup.order() >= self.newest.order() {
             self.newest = backup.clone();
+            self.last_change = origin.as_ref().and_then(|origin| origin.last_checksum);
         }
         self.dates_ms.push(backup.taken_ms);
 
@@ -138,12 +142,25 @@ impl Branch {
             && !last.is_covered_by(&self.newest)
         {
             self.newest = last.as_increment_of(&self.newest.id);
+            self.last_change = last.end.checksum;
         }
     }
 
     /// Returns the Unix time of the branch's earliest object.
     pub(crate) fn first_ms(&self) -> u64 {
         self.dates_ms[0]
+    }
+
+    /// Returns true if the branch ends with another change than the one with this checksum. That shows the changes that
+    /// make no revision too, such as those of users.
+    pub(crate) fn ends_with_other_change(&self, checksum: Option<u32>) -> bool {
+        self.last_change.is_some() && self.last_change != checksum
+    }
+
+    /// Returns true if the branch has writes of its own after `revision`. A revision bump is no write.
+    pub(crate) fn has_writes_after(&self, revision: i64) -> bool {
+        let first_revision = self.parent.map_or(EMPTY_REVISION, Parent::bumped_revision);
+        self.newest.revision > revision.max(first_revision)
     }
 
     /// Returns true if the branch's backups name one of these data directories.
@@ -277,6 +294,14 @@ impl Branches {
             beginning_ms = beginning_ms.max(last_ms.saturating_add(1));
         }
         beginning_ms
+    }
+
+    /// Returns the branches that have forked from the history of `parent` since it began, and have changes of their own.
+    pub(crate) fn written_forks<'a>(&'a self, parent: &'a Branch) -> impl Iterator<Item = &'a Branch> {
+        self.iter().filter(move |other| {
+            let is_later_fork = other.first_ms() > parent.first_ms() && other.shares_history_with(parent);
+            is_later_fork && other.ends_with_other_change(parent.last_change)
+        })
     }
 
     /// Returns the id of the branch that wrote last, or `None` if there is no branch.

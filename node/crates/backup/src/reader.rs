@@ -12,7 +12,7 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_snapshot::encryption::{self, DecryptionKeys};
 use kuorum_snapshot::fault::{Fault, FaultKind};
-use kuorum_snapshot::{RestoreError, RestoreSource, SourceBackups};
+use kuorum_snapshot::{RestoreError, RestoreSource, SourceBackups, SourceEnd};
 use kuorum_state::policy::backup::ExistingBackup;
 
 use crate::decision::reading::{NoRoute, Reading, RestoreRequest, Route, Unreadable};
@@ -181,7 +181,9 @@ impl<'a> BackupReader<'a> {
         let mut source = self.open(route, request.point)?;
         let all = &inventory.all_branches;
         let latest_ms = all.iter().map(|listed| listed.newest.taken_ms).max().unwrap_or(0);
-        source.backups = Some(SourceBackups { branch, directories: all.directories_of_line(branch), latest_ms });
+        let restored = all.get(branch).expect("a route leads through listed backups");
+        let end = SourceEnd { index: restored.newest.index, last_change: restored.last_change };
+        source.backups = Some(SourceBackups { branch, directories: all.directories_of_line(branch), latest_ms, end });
         source.highest_revision = inventory.highest_revision;
         Ok(source)
     }

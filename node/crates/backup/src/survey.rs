@@ -11,8 +11,8 @@ use std::path::Path;
 
 use kuorum_config::ClusterConfig;
 use kuorum_member::history::lower_half;
-use kuorum_snapshot::bump;
 use kuorum_snapshot::parent::Parent;
+use kuorum_snapshot::{SourceEnd, bump};
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use crate::directory::DirectoryTarget;
@@ -68,6 +68,8 @@ pub struct PlannedRestore {
     /// The restored state, with the bump that the flags ask for.
     pub parent: Parent,
     pub choice: RestoreChoice,
+    /// The end of the restored history in the source. `None` for a snapshot.
+    pub source_end: Option<SourceEnd>,
 }
 
 /// The state that an operator has asked a restore for.
@@ -149,7 +151,11 @@ fn beyond_source<'a>(
 ) -> Vec<&'a Branch> {
     let Parent { branch: restored, revision, .. } = planned.parent;
     let is_ahead = |branch: &&Branch| branch.newest.revision > revision;
-    let same_history = restored.and_then(|id| branches.get(id)).filter(is_ahead);
+    let has_later_change = |branch: &&Branch| {
+        let end = planned.source_end;
+        end.is_some_and(|end| branch.newest.index > end.index && branch.ends_with_other_change(end.last_change))
+    };
+    let same_history = restored.and_then(|id| branches.get(id)).filter(|own| is_ahead(own) || has_later_change(own));
     let with_own_flags = branches.likeliest(branches.iter().filter(|own| initial_members.are_named_by(own)).collect());
 
     match planned.choice {
@@ -162,9 +168,7 @@ fn beyond_source<'a>(
             let is_child = |branch: &&Branch| branch.parent.is_some_and(|parent| parent.branch == restored);
             let mut successors: Vec<&Branch> = branches.iter().filter(is_child).chain(with_own_flags).collect();
             successors.retain(|successor| {
-                let first_revision = successor.parent.map_or(0, Parent::bumped_revision);
-                let has_writes = !successor.is_empty() && successor.newest.revision > first_revision;
-                Some(successor.id) != restored && successor.newest.taken_ms > latest_ms && has_writes
+                Some(successor.id) != restored && successor.newest.taken_ms > latest_ms && successor.has_writes_after(0)
             });
             successors.extend(same_history);
             successors
@@ -347,7 +351,7 @@ mod tests {
         let later = |fulls: &[&str], choice| {
             let branch = if choice == RestoreChoice::Snapshot { None } else { Some(1) };
             let parent = Parent { branch, revision: 40, bump: 0 };
-            let planned = PlannedRestore { cluster: ClusterId(7), parent, choice };
+            let planned = PlannedRestore { cluster: ClusterId(7), parent, choice, source_end: None };
             let branches = Branches::of(&listing(fulls), None);
             Vec::from_iter(beyond_source(&branches, &initial_members(), planned).iter().map(|branch| branch.id))
         };

@@ -113,7 +113,7 @@ impl MemberBackups<'_> {
         let LaterWrites { revision, branch } = self.report.later_writes?;
         let text = format!(
             "is missing writes that the backups have, up to revision {revision}: the cluster was forced, rolled \
-             back or restored from older backups, or a copy of the cluster wrote to the same target"
+             back or restored from an older state, or a copy of the cluster wrote to the same target"
         );
         let advice = format!(
             "to list those writes and put them back, follow \"backup-ahead\" in the manual with --cluster={branch:x}; \

@@ -34,7 +34,7 @@ use kuorum_member::history::{Ancestry, History};
 use kuorum_member::member_state::{RestoreClaim, SharedMemberState};
 use kuorum_member::takeover_layout;
 use kuorum_snapshot::parent::Parent;
-use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary};
+use kuorum_snapshot::{PolicyReport, RestoreSource, RestoreSummary, SourceEnd};
 use kuorum_state::cluster::{BOOTSTRAP_TERM, ClusterId, Feature, RESTORED_TERM};
 use kuorum_store::mvcc::LastApplied;
 use kuorum_store::storage;
@@ -83,13 +83,14 @@ struct SourceFacts {
     choice: RestoreChoice,
     /// `None` if the source's members can't be read.
     ancestry: Option<Ancestry>,
+    end: Option<SourceEnd>,
 }
 
 impl SourceFacts {
     fn of(from: &RestoreConfig, source: &RestoreSource) -> Self {
         let Some(backups) = &source.backups else {
             let ancestry = source.former_member_ids().ok().map(Ancestry::of_members);
-            return Self { choice: RestoreChoice::Snapshot, ancestry };
+            return Self { choice: RestoreChoice::Snapshot, ancestry, end: None };
         };
 
         let choice = match (from.moment, from.cluster) {
@@ -97,7 +98,7 @@ impl SourceFacts {
             (RestoreMoment::Newest, Some(_)) => RestoreChoice::NewestOfCluster,
             (RestoreMoment::Revision(_) | RestoreMoment::Time(_), _) => RestoreChoice::PointInTime,
         };
-        Self { choice, ancestry: Some(Ancestry::of_directories(backups.directories.clone())) }
+        Self { choice, ancestry: Some(Ancestry::of_directories(backups.directories.clone())), end: Some(backups.end) }
     }
 
     /// Records in the new data directory where its data comes from. `data_dir_id` is the id in its WAL.
@@ -316,7 +317,8 @@ pub(crate) fn at_first_start(
         let summary = begin(config, with_bump(source, config, guards.bump), &initial)?;
 
         let parent = Parent { bump: from.bump_revision, ..summary.parent };
-        let planned = PlannedRestore { cluster: summary.base_cluster_id, parent, choice: facts.choice };
+        let planned =
+            PlannedRestore { cluster: summary.base_cluster_id, parent, choice: facts.choice, source_end: facts.end };
         let own_claim = claim::of((config, guards.options), from, planned, &summary, began_ms);
         undone = find_objection(config, guards, (planned, &summary), own_claim, &facts)?;
         if undone.is_some() {

@@ -52,7 +52,7 @@ use kuorum_base::files;
 pub use live::{LiveDatabase, LiveState};
 pub use policy::{PolicyReport, PolicyState, RevisionReport};
 pub use replay::{HistoryReader, Replay};
-pub use restore::{RestoreSource, RestoreSummary, RestoreTarget, SourceBackups};
+pub use restore::{RestoreSource, RestoreSummary, RestoreTarget, SourceBackups, SourceEnd};
 pub use save::{PreparedSnapshot, SnapshotError};
 pub use size::etcd_bytes;
 pub use status::SnapshotStatus;

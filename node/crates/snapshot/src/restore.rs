@@ -74,6 +74,16 @@ pub struct SourceBackups {
     pub directories: Vec<u32>,
     /// The date of the newest backup or tail segment of any cluster in the same target.
     pub latest_ms: u64,
+    pub end: SourceEnd,
+}
+
+/// The place at which the backups of one history end.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct SourceEnd {
+    /// The last Raft index.
+    pub index: u64,
+    /// The checksum of the last change, if the backups record one.
+    pub last_change: Option<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -111,22 +111,28 @@ impl BackupRunner {
         self.state.fork(child, all)
     }
 
-    /// Reports the writes that a restore of the newest state has missed, because its source did not have them and this
-    /// member's target does. A member looks for them once, and only before its cluster has a backup there.
+    /// Reports the writes that a restore of a snapshot or of the newest backups has missed, because its source did not
+    /// have them and this member's target does. A member looks for them once, and only before its cluster has a
+    /// backup there.
     pub(super) fn compare_with_parent(&mut self) -> std::io::Result<()> {
         let Some(restored) = self.deps.history().and_then(|record| record.restored) else { return Ok(()) };
         if self.state.has_compared_parent() {
             return Ok(());
         }
 
-        if let Some(parent) = restored.history
-            && restored.was_newest_wanted
+        let branches = Branches::of(&self.listing.objects, None);
+        let parent = match restored.history {
+            Some(parent) if restored.was_newest_wanted => Some(parent),
+            Some(_) => None,
+            // A snapshot has no history ID. It most likely comes from the cluster that has used this target last.
+            None => branches.latest(self.deps.unix_ms()),
+        };
+        if let Some(parent) = parent.and_then(|id| branches.get(id))
+            && parent.has_writes_after(restored.revision)
             && self.listing.newest.is_none()
         {
-            let of_parent = complete_backups(&self.listing.objects, Some(parent));
-            if self.end_of(&of_parent, parent).is_some_and(|(_, revision)| revision > restored.revision) {
-                self.record_later_writes(&of_parent, parent, |_| true)?;
-            }
+            let of_parent = complete_backups(&self.listing.objects, Some(parent.id));
+            self.record_later_writes(&of_parent, parent.id, |_| true)?;
         }
         self.state.set_parent_compared()
     }
@@ -153,10 +159,12 @@ impl BackupRunner {
         let Some(parent) = parent else { return Ok(()) };
         self.record_later_writes(all, parent.id, |end| end.get() > point.index)?;
 
-        // An operator who undoes a failover gives up the writes of the second site.
-        let descendants =
-            branches.iter().filter(|other| other.id != child && branches.descends_from(other.id, parent.id));
-        if let Some(newest) = descendants.max_by_key(|descendant| descendant.newest.taken_ms) {
+        // Another member may have been forced before this one, as when an operator undoes a failover.
+        let record = self.deps.history().unwrap_or_default();
+        let is_own = |id: u64| id == child || id == record.id || record.earlier_ids.contains(&id);
+        let descendants = branches.iter().filter(|other| branches.descends_from(other.id, parent.id));
+        let rivals = descendants.chain(branches.written_forks(parent)).filter(|other| !is_own(other.id));
+        if let Some(newest) = rivals.max_by_key(|rival| rival.newest.taken_ms) {
             self.record_later_writes(all, newest.id, |_| true)?;
         }
 

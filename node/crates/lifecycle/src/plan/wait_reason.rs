@@ -367,8 +367,8 @@ impl WaitReason {
                     None => "give all members a new --initial-cluster-token".to_owned(),
                 };
                 format!(
-                    "to restore those writes too, give --restore-from the value of --backup-to. To give them up and \
-                     restore the older state, {accept}"
+                    "stop all members first. To restore those writes too, give --restore-from the value of \
+                     --backup-to. To give them up and restore the older state, {accept}"
                 )
             }
             Self::ListedElsewhere { .. } => format!(

@@ -1,9 +1,10 @@
 //! `make upgrade-test` takes three members from the previous release to this build and back, with a plugin in force.
 //!
 //! The members are first replaced one by one under [`load`]. Then each build catches up by a Raft snapshot of the
-//! other. At last the members [`finalize`] the upgrade, if this build has a higher feature level. A broken promise ends
-//! the program with a panic.
+//! other. At last the members [`finalize`] the upgrade, if this build has a higher feature level. The [`backups`] stay
+//! one history throughout. A broken promise ends the program with a panic.
 
+mod backups;
 mod finalize;
 mod load;
 
@@ -21,6 +22,7 @@ use kuorum_tests::random::{Random, seed};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, eventually, kv};
 
+use backups::Backups;
 use load::Load;
 
 const MEMBERS: usize = 3;
@@ -54,7 +56,8 @@ fn main() -> ExitCode {
 /// Returns the longest pause of writes during the rolls.
 async fn upgrade(previous: &Subject, current: &Subject) -> Duration {
     let seed = seed("upgrade");
-    let mut cluster = Cluster::started(previous, MEMBERS, &FLAGS).await;
+    let backups = Backups::new();
+    let mut cluster = Cluster::started(previous, MEMBERS, &[&FLAGS[..], &[&backups.flag()]].concat()).await;
     // Each Raft snapshot then has values from value files. A medium value goes there only if it looks random.
     let mut random = Random::new(seed);
     for number in 0..FILED_VALUES {
@@ -64,14 +67,19 @@ async fn upgrade(previous: &Subject, current: &Subject) -> Duration {
     ask(&cluster.members[0], &["load", &golden_path(GUARD.0).to_string_lossy()]).json();
     ask(&cluster.members[0], &["activate", GUARD.0]).json();
 
+    let old_chains = backups.check(&mut cluster, "before the upgrade").await;
     let forth = roll(&mut cluster, current, "forth", seed).await;
+    assert_eq!(backups.check(&mut cluster, "after the upgrade").await, old_chains, "the chain does not continue");
     catch_up(&mut cluster, previous).await;
     let back = roll(&mut cluster, previous, "back", seed).await;
+    backups.check(&mut cluster, "after the rollback").await;
     catch_up(&mut cluster, current).await;
     let again = roll(&mut cluster, current, "forth-again", seed).await;
 
     if finalize::is_due(&cluster) {
+        let chains = backups.check(&mut cluster, "before finalizing").await;
         finalize::with_kills(&mut cluster).await;
+        assert_eq!(backups.check(&mut cluster, "after finalizing").await, chains, "the chain does not continue");
         finalize::keeps_out(&mut cluster, previous).await;
     } else {
         eprintln!("finalize: not tested, because this build has no level above that of the previous release");

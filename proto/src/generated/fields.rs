@@ -147,7 +147,7 @@ static MESSAGES: &[(&str, &[Field])] = &[
     ("kuorum.v1.EntryResponse", &[Field(1, 1, false, None)]),
     ("kuorum.v1.ErrorCount", &[Field(1, 4, false, None), Field(2, 1, false, None)]),
     ("kuorum.v1.HeldHistory", &[Field(1, 4, false, None), Field(2, 1, false, None)]),
-    ("kuorum.v1.HistoryRecord", &[Field(1, 2, false, None), Field(2, 5, true, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 4, false, Some(265))]),
+    ("kuorum.v1.HistoryRecord", &[Field(1, 2, false, None), Field(2, 5, true, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 4, false, Some(265)), Field(6, 1, false, None)]),
     ("kuorum.v1.HistoryRequest", &[Field(1, 4, false, None), Field(2, 1, false, None), Field(3, 1, false, None)]),
     ("kuorum.v1.HistoryResponse", &[Field(1, 4, true, Some(299)), Field(2, 1, false, None), Field(3, 1, false, None)]),
     ("kuorum.v1.IdentityRequest", &[Field(1, 1, false, None)]),

@@ -336,6 +336,9 @@ pub struct HistoryRecord {
     /// Absent unless the cluster began with a restore.
     #[prost(message, optional, tag = "5")]
     pub restored: ::core::option::Option<RestoredState>,
+    /// The Unix time of the beginning, as the first backup has it. 0 until there is one.
+    #[prost(uint64, tag = "6")]
+    pub began_ms: u64,
 }
 impl ::prost::Name for HistoryRecord {
     const NAME: &'static str = "HistoryRecord";

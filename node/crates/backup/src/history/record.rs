@@ -48,6 +48,8 @@ pub(crate) struct Knowledge {
     pub(crate) branch: Option<u64>,
     /// True if the member's last listing has shown backups of that branch.
     pub(crate) has_backups: bool,
+    /// The beginning of the history, as that listing has shown it.
+    pub(crate) began_ms: Option<u64>,
     pub(crate) renewal: Option<Renewal>,
     pub(crate) unix_ms: u64,
 }
@@ -99,6 +101,11 @@ pub(crate) fn completed(current: Option<&HistoryRecord>, known: Knowledge, rando
     {
         let Parent { branch: history, revision, bump } = parent;
         record.restored = Some(RestoredState { history, revision, bump, was_newest_wanted, served_ms: known.unix_ms });
+    }
+
+    // The backups that have this date may be lost. Any cluster in the target would then seem to be an earlier one.
+    if known.has_backups && record.began_ms == 0 {
+        record.began_ms = known.began_ms.unwrap_or(0);
     }
 
     if let Some(renewal) = known.renewal.filter(|renewal| renewal.is_pending(&record)) {

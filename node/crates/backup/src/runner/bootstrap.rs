@@ -106,7 +106,10 @@ impl BackupRunner {
         }
         let record = deps.history().unwrap_or_default();
         let own_branches = [&[listing.branch][..], &record.earlier_ids].concat();
-        let history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, &own_branches);
+        let mut history = branches.history_of_cluster(deps.settings.cluster_id.0, &directories, &own_branches);
+        if record.began_ms > 0 {
+            history.began_ms = Some(history.began_ms.map_or(record.began_ms, |listed| listed.min(record.began_ms)));
+        }
         let own = branches.get(listing.branch);
         let bootstrap = Bootstrap {
             initial_member: deps.settings.initial_members.first(),
@@ -122,7 +125,10 @@ impl BackupRunner {
         let shared_as = own_bootstrap.shared_until_ms.map(|_| listing.branch);
         deps.handle.update(|status| status.shared_as = shared_as);
 
-        let earlier = branches.earlier_than(&history);
+        let mut earlier = branches.earlier_than(&history);
+        // A cluster that was restored from this one began later, whatever the dates say.
+        earlier
+            .retain(|other| other.parent.and_then(|parent| parent.branch).is_none_or(|id| !own_branches.contains(&id)));
         own_bootstrap.own_since_ms = if earlier.is_empty() { 0 } else { bootstrap.began_ms };
         let own_earlier = match bootstrap.beginning {
             Beginning::Bootstrapped => own_bootstrap.verifiers.own(target, &deps.settings.initial_members, earlier),

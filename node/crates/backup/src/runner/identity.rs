@@ -78,6 +78,7 @@ impl BackupRunner {
             founding: self.deps.settings.founding,
             branch,
             has_backups: is_listing_current && branch == Some(self.listing.branch) && self.listing.newest.is_some(),
+            began_ms: self.own_bootstrap.bootstrap.map(|bootstrap| bootstrap.began_ms),
             renewal: self.state.renewal(),
             unix_ms: self.deps.unix_ms(),
         };

@@ -72,7 +72,9 @@ impl State {
         let cluster = &self.clusters[seat.cluster];
         let has_all_writes = cluster.log.iter().any(|entry| entry.content == restored.content);
         let loses_writes = cluster.last().content != restored.content;
-        if has_all_writes && loses_writes {
+        // Only a history record shows which cluster was first, once the first backups are lost.
+        let is_rehearsal = restored.cluster > seat.cluster && self.params.history_from_ms == Some(0);
+        if (has_all_writes || is_rehearsal) && loses_writes {
             let revision = restored.content.revision;
             return self.violate(format!("the advice of {seat:?} loses the writes after revision {revision}"));
         }

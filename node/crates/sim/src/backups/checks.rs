@@ -121,7 +121,10 @@ impl State {
         let has_backup = objects.values().any(|object| object.cluster == self.production && object.is_full());
         // A member compares the targets by what they list.
         let has_loss = objects.values().any(|object| object.corruption == Some(Corruption::Lost));
-        if !has_backup || has_loss || self.has_twin(self.production) {
+        // Only a member's own disk records that a former target still needs its marker.
+        let production = &self.clusters[self.production];
+        let may_be_forgotten = production.rebuilt_ms.is_some_and(|rebuilt_ms| rebuilt_ms >= production.moved_ms);
+        if !has_backup || has_loss || may_be_forgotten || self.has_twin(self.production) {
             return;
         }
         match self.restore(attempt) {

@@ -61,6 +61,8 @@ pub(super) struct Cluster {
     pub(super) bucket: usize,
     /// The time of the last change of target.
     pub(super) moved_ms: u64,
+    /// The time at which a member last lost its data directory.
+    pub(super) rebuilt_ms: Option<u64>,
     /// It ends at this time, with all its data.
     pub(super) end_ms: u64,
     /// The cluster whose data directory this one began with, without `--force-new-cluster`.

@@ -97,6 +97,7 @@ impl State {
             members,
             bucket,
             moved_ms: 0,
+            rebuilt_ms: None,
             end_ms: u64::MAX,
             twin: None,
             is_spared,
@@ -268,6 +269,7 @@ impl World {
         let member = state.member_at(seat);
         let new = Member::new(member.id, data_dir, committed, member.key);
         *member = Member { down_until_ms: member.down_until_ms, known_directories, ..new };
+        state.clusters[seat.cluster].rebuilt_ms = Some(state.now_ms);
         state.count("fault: a member is rebuilt");
     }
 

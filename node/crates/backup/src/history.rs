@@ -296,7 +296,7 @@ impl Branches {
         beginning_ms
     }
 
-    /// Returns the branches that have forked from the history of `parent` since it began, and have changes of their own.
+    /// Returns the branches that have forked from the same history since `parent` began, and have their own changes.
     pub(crate) fn written_forks<'a>(&'a self, parent: &'a Branch) -> impl Iterator<Item = &'a Branch> {
         self.iter().filter(move |other| {
             let is_later_fork = other.first_ms() > parent.first_ms() && other.shares_history_with(parent);

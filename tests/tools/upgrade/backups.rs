@@ -22,7 +22,7 @@ impl Backups {
     /// ids of the full backups.
     pub(crate) async fn check(&self, cluster: &mut Cluster, stage: &str) -> Vec<String> {
         let leader = cluster.leader().await;
-        let mut client = cluster.client(leader);
+        let client = cluster.client(leader);
         client.put_for_sure(kv::put("backed-up", stage.to_owned())).await;
         let revision = client.status().await.header.expect("a response has a header").revision;
         run(&["backup", "now", "--endpoints", &cluster.members[leader].endpoint()]);

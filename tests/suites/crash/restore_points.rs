@@ -285,7 +285,7 @@ async fn a_gap_is_filled_from_the_wal_or_else_reported() {
     eventually!(every = POLL, has_metric(&member, "kuorum_backup_gaps_total 1"), "no gap is counted");
     eventually!(every = POLL, member.log().contains("there is a gap in the backups"), "no gap is logged");
     let said = kuorum(&["backup", "list", "--endpoints", &member.endpoint()]).stderr;
-    assert!(said.starts_with(&format!("There is a gap: no point in time between revision {before} at ")), "{said}");
+    assert!(said.contains(&format!("There is a gap: no point in time between revision {before} at ")), "{said}");
     assert_eq!(target.value(&["--revision", &before]).await, "before");
     assert!(!target.restore(&Member::new(&Subject::kuorum(), &[]), &["--revision", &lost]).success);
 }

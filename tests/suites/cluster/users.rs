@@ -103,6 +103,36 @@ async fn call_before_auth_enable_is_applied(call: Call, user: &str, password: &s
     assert_eq!(told(&at_behind, &write[0], None).await, "InvalidArgument: etcdserver: user name is empty");
 }
 
+/// A call that arrives while its member commits `AuthEnable` still finds the users of before. The calls do not wait for
+/// each other, so that some arrive at that moment.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_call_with_a_token_is_not_taken_for_anonymous_while_auth_enable_commits() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &["--bcrypt-cost=4"]).await;
+    let channel = cluster.client(0).channel;
+    make_all(&channel, &[add_user("root", "root"), grant_role("root", "root")], None).await;
+    let disable = Call::new("/etcdserverpb.Auth/AuthDisable", &pb::AuthDisableRequest {});
+    let spawn = |call: Call, token: Option<&'static str>| {
+        let channel = channel.clone();
+        tokio::spawn(async move { told(&channel, &call, token).await })
+    };
+    for _ in 0..600 {
+        let enabling = spawn(enable(), None);
+        let mut answers = Vec::new();
+        while !enabling.is_finished() && answers.len() < 200 {
+            answers.push(spawn(put("a"), Some("unknown.1")));
+            answers.push(spawn(grant_role("root", "root"), Some("unknown.1")));
+            tokio::task::yield_now().await;
+        }
+        assert!(enabling.await.unwrap().starts_with("ok"));
+        for answer in answers {
+            let answer = answer.await.unwrap();
+            assert!(answer.starts_with("ok") || answer.ends_with("invalid auth token"), "{answer}");
+        }
+        as_root(&channel, &disable).await;
+    }
+}
+
 /// One call for each kind of administrative change, and reads that only root may make.
 fn administrative_calls(member_id: u64) -> Vec<Call> {
     let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];

@@ -35,10 +35,9 @@ const PASSWORD_BYTES_MAX: usize = 1 << 10;
 
 /// Proposes a change, if the caller is root.
 async fn change(node: &Node, caller: &Caller, change: AuthChange) -> Result<()> {
-    let was_auth_off = !node.users.auth.is_enabled();
     match change_once(node, caller, change.clone()).await {
-        // This member had not applied AuthEnable yet, and proposed the change without its user.
-        Err(Refusal::Auth(AuthError::NoName)) if was_auth_off => change_once(node, caller, change).await,
+        // Authentication was enabled in between, and the change was proposed without its user.
+        Err(Refusal::Auth(AuthError::NoName)) if caller.has_credentials() => change_once(node, caller, change).await,
         result => result,
     }
 }

@@ -111,6 +111,14 @@ impl Caller {
         self.load.peer_text.get_or_init(|| self.peer.to_string())
     }
 
+    /// Whether the request came with a token or a client certificate, valid or not.
+    ///
+    /// If apply refuses such a request as anonymous, this member has proposed it before it had published `AuthEnable`.
+    /// It has published that by now, so a second attempt names the user.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.token.is_some() || self.certificate.is_some()
+    }
+
     pub(super) fn has_cluster_rights(&self) -> bool {
         self.has_cluster_rights
     }

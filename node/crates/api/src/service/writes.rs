@@ -96,12 +96,12 @@ pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: Write
         metrics::get().watch_lag().delayed_writes.increment(1);
         Box::pin(tokio::time::sleep(delay)).await;
     }
-    let mut was_auth_off = !node.users.auth.is_enabled();
+    let mut may_identify_again = caller.has_credentials();
     let refusal = loop {
         let versions = policy_versions(node);
         match propose_once(node, caller, &write, &retries).await {
-            // This member had not applied AuthEnable yet, and proposed the write without its user.
-            Err(Refusal::Auth(AuthError::NoName)) if was_auth_off => was_auth_off = false,
+            // Authentication was enabled in between, and the write was proposed without its user.
+            Err(Refusal::Auth(AuthError::NoName)) if may_identify_again => may_identify_again = false,
             Err(Refusal::OverLimit(mut over)) => {
                 metrics::get().policies().over_limits.increment(1);
                 if authorization::refuse_read(node, caller, over.prefix(), &prefix_end(over.prefix())).is_some() {

@@ -45,7 +45,8 @@ pub struct AuthWriter {
 }
 
 impl Auth {
-    /// Whether authentication is enabled. Also true while it is being disabled.
+    /// Whether authentication is enabled. Also true while it is being enabled or disabled, when [`Self::view`] still
+    /// returns the state before that change.
     pub fn is_enabled(&self) -> bool {
         self.0.stamp.load(Ordering::Acquire) != DISABLED
     }

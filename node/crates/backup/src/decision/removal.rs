@@ -282,6 +282,12 @@ impl Situation<'_> {
         let sound_full_index = sound.iter().filter(|backup| backup.base.is_none()).map(|full| full.index).max();
         let is_crowded = segment_count >= SEGMENTS_MAX / 2;
 
+        // A restore can't begin at a corrupt full backup, so neither it nor its increments end a gap.
+        let corrupt = self.backups.iter().filter(|backup| self.evidence_of(backup) == Evidence::Corrupt);
+        let corrupt_ids: BTreeSet<&str> = corrupt.map(|backup| backup.id.as_str()).collect();
+        let mut gap_ends = restorable;
+        gap_ends.retain(|backup| chains.full_of(&backup.id).is_some_and(|full| !corrupt_ids.contains(full)));
+
         let mut replaced = Vec::new();
         for segment in covered {
             let end_index = segment.end.index;
@@ -297,8 +303,8 @@ impl Situation<'_> {
             // Entries that no increment has are in a gap between two chains. The later segments of a gap need the
             // earlier ones, so all expire with the backup that ends the gap.
             let is_in_increments = index_reached(segment.after.index.max(oldest_index), &overlapping) >= end_index;
-            let next_backup = restorable.get(restorable.partition_point(|backup| backup.index < end_index));
-            let fills_promised_gap = !is_in_increments && next_backup.is_some_and(|next| self.is_promised(next));
+            let gap_end = gap_ends.get(gap_ends.partition_point(|backup| backup.index < end_index));
+            let fills_promised_gap = !is_in_increments && gap_end.is_none_or(|end| self.is_promised(end));
 
             // Too many segments pause the uploads. The newest state counts for more than the points in time before a
             // sound full backup.
@@ -488,6 +494,14 @@ mod tests {
         assert_eq!(check("1fS 7fS", 0, 9), (vec![], vec![], 0), "they alone have their points in time");
         assert_eq!(check("1fS 6fS 7iS", 0, 9), (vec![], vec![], 2), "the gap has expired");
         assert_eq!(check("7fS", 0, 9), (vec![], vec![], 3));
+    }
+
+    #[test]
+    fn a_corrupt_full_backup_does_not_end_a_gap() {
+        let removed_segments = |text| check(text, 0, 9).2;
+        assert_eq!(removed_segments("1fS 5fS 8fS"), 2, "a restore after index 5 begins at the second backup");
+        assert_eq!(removed_segments("1fS 5fX 8fS"), 0, "it begins at the first, and needs all segments");
+        assert_eq!(removed_segments("1fS 3fX 5iS 8fS"), 1, "the increment has the entries of one segment");
     }
 
     #[test]

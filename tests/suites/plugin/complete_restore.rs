@@ -41,6 +41,7 @@ const OF_THE_NEW_CLUSTER: &[(&str, &[&str])] = &[
     ("their stores are rewritten", &["*.members.*.db_bytes", "*.members.*.in_use_bytes"]),
     ("they take their own backups", &["status.last_backup", "status.last_verified_backup"]),
     ("they read those at other times", &["status.backups_last_read_ms"]),
+    ("without a tail, what follows their first backup waits for the next", &["status.unsaved_age_ms"]),
     ("these measure time", &["status.members.*.last_seen_ms", "status.members.*.uptime_ms"]),
     ("these measure the disk", &["*.members.*.disk_free_bytes", "status.members.*.fsync_p99_us"]),
     ("these measure writes under way", &["status.members.*.oldest_fsync_ms", "status.members.*.lag"]),
@@ -57,7 +58,6 @@ const WARNINGS: [(&str, &[&str]); 2] = [
             "status.problems.no-backups",
             "status.policies.backup-dir",
             "status.backup_targets",
-            "status.unsaved_age_ms",
             "plugins.plugins.backup-dir.current.mode",
             "plugins.plugins.backup-dir.is_off_since_restore",
         ],
@@ -283,12 +283,11 @@ fn back_up(member: &Member, flags: &[&str]) -> String {
     taken["id"].as_str().unwrap().to_owned()
 }
 
-/// Returns a member's report, once its cluster has no problem, has saved all writes, and has verified a backup.
+/// Returns a member's report, once its cluster has no problem and has verified a backup.
 async fn settled_report(member: &Member) -> Report {
     let is_settled = |report: &Report| {
-        let is_saved = report.get("status.unsaved_age_ms") == 0;
         let is_verified = report.get("status.last_verified_backup.id").is_string();
-        is_saved && is_verified && report.problems.is_empty()
+        is_verified && report.problems.is_empty()
     };
     let mut report;
     eventually!(
@@ -297,7 +296,7 @@ async fn settled_report(member: &Member) -> Report {
             report = Report::of(member);
             is_settled(&report)
         },
-        "the cluster has problems, or its backups are behind: {:#?}",
+        "the cluster has problems, or no verified backup: {:#?}",
         report.problems
     );
     report

@@ -15,10 +15,11 @@ const KEYS: usize = 8;
 /// How much less than the quota and etcd, or more than both, a member may take, in percent.
 const TOLERANCE: usize = 15;
 
-/// Puts until one is refused. Returns how many were not.
-async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
+/// Puts until one is refused, but at most twice the quota. Returns how many were taken.
+async fn puts_taken(client: &mut Client, quota_bytes: usize) -> usize {
     let mut random = Random::new(7);
-    for number in 0..2 * quota_bytes / VALUE_BYTES {
+    let puts_max = 2 * quota_bytes / VALUE_BYTES;
+    for number in 0..puts_max {
         let key = format!("k{}", number % KEYS).into();
         let put = PutRequest { key, value: random.bytes(VALUE_BYTES).into(), ..PutRequest::default() };
         if let Err(refusal) = client.kv.put(put).await {
@@ -26,7 +27,19 @@ async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
             return number;
         }
     }
-    panic!("a quota of {quota_bytes} bytes took twice as much");
+    puts_max
+}
+
+/// Puts until Kuorum refuses one. Returns how many were taken.
+async fn puts_until_full(client: &mut Client, quota_bytes: usize) -> usize {
+    let puts = puts_taken(client, quota_bytes).await;
+    assert_is_enforced(quota_bytes, puts);
+    puts
+}
+
+/// Asserts that Kuorum took less than twice the quota. etcd may take that much between two checks of its size.
+fn assert_is_enforced(quota_bytes: usize, puts: usize) {
+    assert!(puts * VALUE_BYTES < 2 * quota_bytes, "a quota of {quota_bytes} bytes took twice as much");
 }
 
 /// Compacts, defragments and disarms the alarm, as an operator would.
@@ -48,7 +61,7 @@ async fn free_space(client: &mut Client) {
 async fn puts_under(subject: &Subject, quota_bytes: usize) -> [usize; 2] {
     let member = Member::started(subject, &[&format!("--quota-backend-bytes={quota_bytes}")]).await;
     let mut client = Client::new(&member.endpoint());
-    let first = puts_until_full(&mut client, quota_bytes).await;
+    let first = puts_taken(&mut client, quota_bytes).await;
     // The quota may see the new size a moment after defragmentation. Until then a small put would fit, but not a usual one.
     for _ in 0..10 {
         free_space(&mut client).await;
@@ -56,7 +69,7 @@ async fn puts_under(subject: &Subject, quota_bytes: usize) -> [usize; 2] {
             break;
         }
     }
-    [first, puts_until_full(&mut client, quota_bytes).await]
+    [first, puts_taken(&mut client, quota_bytes).await]
 }
 
 #[tokio::test]
@@ -69,6 +82,7 @@ async fn small_quotas_hold_as_much_as_etcds_and_are_free_again_after_maintenance
         // machine it may take a good deal less.
         let whole = (quota_mib << 20) / VALUE_BYTES;
         for (kuorum, etcd) in kuorum.into_iter().zip(etcd) {
+            assert_is_enforced(quota_mib << 20, kuorum);
             let [least, most] =
                 [whole.min(etcd) * (100 - TOLERANCE), whole.max(etcd) * (100 + TOLERANCE)].map(|percent| percent / 100);
             assert!((least..=most + 2).contains(&kuorum), "{quota_mib} MiB: {kuorum} puts, etcd takes {etcd}");

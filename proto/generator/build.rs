@@ -65,7 +65,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut builder = tonic_prost_build::configure()
         .bytes(".")
         .build_client(true)
-        .build_server(true)
+        .build_server(false)
         // Connecting is left to whoever brings a channel.
         .build_transport(false)
         // As rare as those below.

@@ -1,4 +1,4 @@
-//! etcd's v3.7 interface in Kuorum's own words, and the types, clients and servers generated from it.
+//! etcd's v3.7 interface in Kuorum's own words, and the types and clients generated from it.
 //!
 //! The files under `proto/` are ours; the names, field numbers and enum values in them are etcd's, read from the Go
 //! modules `go.etcd.io/etcd/api/v3` and `go.etcd.io/etcd/server/v3` at 3.7.3 and `go.etcd.io/raft/v3` at 3.7.0. What

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::fault::{self, Call};
 
 /// Files by their relative paths. A directory has no content.
-pub(crate) type Image = BTreeMap<PathBuf, Option<Arc<[u8]>>>;
+pub type Image = BTreeMap<PathBuf, Option<Arc<[u8]>>>;
 type Names = BTreeMap<OsString, Inode>;
 
 /// The disks of the running tests, by their directories.
@@ -30,7 +30,7 @@ struct Inode {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Crash {
+pub enum Crash {
     /// All is lost that was not synced.
     PowerCut,
     /// The same, but the file system had written its directories already.
@@ -39,13 +39,13 @@ pub(crate) enum Crash {
     Kill,
 }
 
-pub(crate) struct Cut {
-    pub(crate) image: Image,
-    pub(crate) crash: Crash,
+pub struct Cut {
+    pub image: Image,
+    pub crash: Crash,
     /// The file that was about to be synced.
-    pub(crate) before: PathBuf,
+    pub before: PathBuf,
     /// The last entry that the store had declared durable.
-    pub(crate) promised: u64,
+    pub promised: u64,
 }
 
 #[derive(Default)]
@@ -86,7 +86,7 @@ extern "C" fn fdatasync(descriptor: c_int) -> c_int {
 }
 
 /// Runs `work` in an empty directory, and returns the distinct images of all crashes.
-pub(crate) fn record(root: &Path, work: impl FnOnce()) -> Vec<Cut> {
+pub fn record(root: &Path, work: impl FnOnce()) -> Vec<Cut> {
     let ((), disk) = run_on(Disk { root: root.canonicalize().unwrap(), ..Disk::default() }, work);
     let mut disk = disk.lock();
     disk.cut(root);
@@ -95,7 +95,7 @@ pub(crate) fn record(root: &Path, work: impl FnOnce()) -> Vec<Cut> {
 
 /// Runs `work` on a durable copy of an image. Returns what a power cut and a kill leave at its end, before its result
 /// is dropped.
-pub(crate) fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> T) -> (T, [Image; 2]) {
+pub fn crash_after<T>(image: &Image, root: &Path, work: impl FnOnce() -> T) -> (T, [Image; 2]) {
     write(image, root);
     let mut disk = Disk { root: root.canonicalize().unwrap(), cuts_at_end: true, ..Disk::default() };
     for path in image.keys().map(PathBuf::as_path).chain([Path::new("")]) {
@@ -123,11 +123,11 @@ fn disk_of(path: &Path) -> Option<Arc<Mutex<Disk>>> {
 }
 
 /// Notes that no later crash may lose this entry.
-pub(crate) fn promise(root: &Path, index: u64) {
+pub fn promise(root: &Path, index: u64) {
     disk_of(&root.canonicalize().unwrap()).unwrap().lock().promised = index;
 }
 
-pub(crate) fn write(image: &Image, root: &Path) {
+pub fn write(image: &Image, root: &Path) {
     for (path, content) in image {
         match content {
             Some(content) => fs::write(root.join(path), content).unwrap(),

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 static ARMED: Mutex<Vec<Armed>> = Mutex::new(Vec::new());
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Call {
+pub enum Call {
     Read,
     Write,
     Sync,
@@ -31,7 +31,7 @@ struct Armed {
 
 /// Runs `work`, in which the step after `skipped` others fails with `errno`. Also returns that call, if it came. Reads
 /// never meet a full disk.
-pub(crate) fn inject<T>(
+pub fn inject<T>(
     root: &Path,
     errno: c_int,
     skipped: usize,

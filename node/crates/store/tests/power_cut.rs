@@ -9,13 +9,12 @@
 
 #![cfg(test)]
 
-mod disk;
-mod fault;
-
 use std::path::Path;
 
 use bytes::Bytes;
 use kuorum_base::position::{Index, Term};
+use kuorum_power_cut::disk::{self, Image};
+use kuorum_power_cut::fault::{self, Call};
 use kuorum_proto::mvccpb::KeyValue;
 use kuorum_store::external_sort::ExternalSorter;
 use kuorum_store::mvcc::filter::CompactionFloor;
@@ -25,9 +24,6 @@ use kuorum_store::mvcc::{self, Conversion, HistoryLimit, LastApplied, MvccOption
 use kuorum_store::storage::{Storage, StorageError, StorageLimits, ValueThreshold};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-
-use self::disk::Image;
-use self::fault::Call;
 
 const ENTRIES: u64 = 60;
 const KEYS: u32 = 12;

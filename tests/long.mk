@@ -19,7 +19,7 @@ TAIL_ROUNDS ?= 20
 
 tail-test: suite-binary oracle ## lose a cluster 20 times under load, and restore its backup tail from S3
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAIL_ROUNDS=$(TAIL_ROUNDS) \
-		$(call show_test,$(SUITE_PROFILE)) plugin::tail::a_lost_cluster
+		$(call show_test,$(SUITE_PROFILE)) backup::tail_in_s3::a_lost_cluster
 
 # More simulation seeds than the unit tests run. Stops at the first seed that violates an invariant and says
 # how to replay it. With SEEDS=1000000..1010000, volumes are lost, unmounted, rolled back and damaged, and the members recover.
@@ -49,7 +49,7 @@ DRILLS ?= all
 
 drills: suite-binary oracle ## provoke each problem of `kuorum status`: DRILLS=lag,quota
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 $(FRESH_SEED) \
-		$(call show_test,$(SUITE_PROFILE)) cluster::drills::
+		$(call show_test,$(SUITE_PROFILE)) monitoring::drills::
 
 # tests/README.md explains the variables.
 blackbox-full: oracle ## the tests of the binary, with many more kills and faults
@@ -76,11 +76,11 @@ upgrade-test: suite-binary $(PREVIOUS_BIN) ## a rolling upgrade from a release, 
 
 # Compares the public interfaces with the previous release's. Only some: make compat COMPAT='flags json'
 compat: suite-binary $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'
-	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/clients/compat.py $(COMPAT)
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/upgrade/compat.py $(COMPAT)
 
 # kubeadm moves from etcd to the image, and joins, upgrades and resets a second node, with a stand-in for the kubelet. Says what it needs.
 deployment-test: suite-binary oracle ## kubeadm joins and resets a second node
-	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools tests/suites/clients/deployments.py
+	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools tests/suites/deployment/kubeadm_join.py
 
 $(TARGET)/releases/%/kuorum:
 	mkdir -p $(@D)/source
@@ -97,7 +97,7 @@ TAKEOVER_MB ?= 2000
 
 takeover-test: oracle build ## take over three etcd members under load: TAKEOVER_MB=50
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_TAKEOVER_MB=$(TAKEOVER_MB) KUORUM_TAKEOVER_PAUSE_MS=1000 \
-		$(call show_test,dev) follow::three_members
+		$(call show_test,dev) follow_etcd::three_members
 
 # A member backs up 1 GB to a WebDAV server, and a restore gets it back. Needs rclone, and disk space of ten times the size.
 # `make test-all` runs the same test on 6 MB.
@@ -192,7 +192,7 @@ kubernetes: suite-binary $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
 PODS ?=
 PODS_KUBECONFIG ?=
 PODS_LOAD ?=
-PODS_COMMAND = $(if $(PODS_KUBECONFIG),tests/suites/clients/pods.py --kubeconfig '$(PODS_KUBECONFIG)' --load '$(PODS_LOAD)',\
+PODS_COMMAND = $(if $(PODS_KUBECONFIG),tests/suites/deployment/pods.py --kubeconfig '$(PODS_KUBECONFIG)' --load '$(PODS_LOAD)',\
 	tests/tools/pods-test.sh $(TARGET)/tools $(KUBERNETES))
 
 pods-test: setup suite-binary oracle $(PREVIOUS_BIN) $(if $(PODS_KUBECONFIG),,$(KUBERNETES)/kubeadm) ## the chart and kubeadm with real pods: PODS=scaling

@@ -66,11 +66,11 @@ script-test: ## the unit tests in Go and Python
 
 # Packages the binary twice, and has each package serve a put.
 package-test: suite-binary ## have each package serve a put
-	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/packages.py
+	KUORUM_BIN=$(KUORUM_BIN) tests/suites/deployment/packages.py
 
 # Needs no Kubernetes. `make setup` installs helm if it is missing.
 chart-test: ## render the Helm chart as a dependency, and with refused values
-	PATH="$$PATH:$(TARGET)/tools" tests/suites/clients/chart.py
+	PATH="$$PATH:$(TARGET)/tools" tests/suites/deployment/chart.py
 
 # A part of `make pods-test`, on conda-forge's Kubernetes, which needs no build. Exit code 77 means that this machine can't run a node.
 PODS_VARIABLES = KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) PATH="$$PATH:$(TARGET)/tools"
@@ -83,7 +83,7 @@ pods-quick: suite-binary oracle ## three scenarios with real pods, if the machin
 CONSOLE ?=
 
 console-test: suite-binary ## the console in Chromium: CONSOLE='-k login'
-	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/suites/clients/console.py $(CONSOLE)
+	KUORUM_BIN=$(KUORUM_BIN) $(PYTHON_TOOLS)/python tests/suites/console/console.py $(CONSOLE)
 
 # Checks the Prometheus alerting rules. `make setup` unpacks promtool if it is not installed.
 alerts: ## test the Prometheus rules

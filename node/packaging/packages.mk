@@ -37,12 +37,12 @@ advisories: ## check the dependencies against the RustSec database
 GLIBC_ROOT ?= $(TARGET)/tools/glibc/x86_64-conda-linux-gnu/sysroot
 
 release-test: ## run a release on glibc 2.28 and under qemu-user
-	tests/suites/clients/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
+	tests/suites/deployment/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
 
 # Installs the .deb on Debian under qemu, and cuts its power. Says what it needs. tests/README.md has the details.
 CORES ?= 64
 
 system-test: go-present $(if $(PACKAGE_BIN),,suite-binary) ## the .deb under systemd in qemu, with a power cut: CORES=4
-	KUORUM_BIN="$(or $(PACKAGE_BIN),$(KUORUM_BIN))" tests/suites/clients/system.py $(CORES)
+	KUORUM_BIN="$(or $(PACKAGE_BIN),$(KUORUM_BIN))" tests/suites/deployment/system.py $(CORES)
 
 .PHONY: builtins builtins-test package release advisories release-test system-test

@@ -2,8 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod bad_input;
+mod auth;
+mod backup;
 mod cluster;
-mod crash;
+mod deployment;
+mod docs;
+mod error_messages;
+mod limits;
+mod migration;
+mod monitoring;
 mod plugin;
+mod recovery;
+mod restore;
+mod start;
+mod storage;
+mod undo;
+mod upgrade;
 mod wire;

@@ -1,106 +1,41 @@
-//! Plugins as an operator manages them on the command line: loaded into a cluster, activated, and rolled back.
-//!
-//! | module | subject |
-//! |---|---|
-//! | `golden` | components that every host has to load |
-//! | `lifecycle` | the state of plugins that all members agree on |
-//! | `joining` | that state on members that join, pause or restart |
-//! | `command_line` | output and mistakes |
-//! | `declared` | policy files, and `configure` |
-//! | `signed` | signatures that members demand |
-//! | `followed` | an operator's view of plugins at work |
-//! | `admission`, `compaction`, `quota` | the decisions of plugins |
-//! | `deletes` | plugins that refuse deletes |
-//! | `rules` | the included plugin `admission-rules` |
-//! | `backups` | the decisions of plugins about backups |
-//! | `urls` | backups and restores by one URL, as the manual teaches them |
-//! | `identities` | the credentials that such a URL finds: roles, profiles, Azure's identities |
-//! | `verification` | checks of backups: killed, daily, and by the command |
-//! | `restored` | plugins and the quota after a restore |
-//! | `complete_restore` | all that a cluster reports, before and after a restore by each route |
-//! | `after_restore` | the feature level, the backup schedule and the warnings of a restored or migrated cluster |
-//! | `second_place` | copies of backups, and a restore from a plugin at the first start |
-//! | `simulated` | plugins on a virtual clock, compared with a real member |
-//! | `recorded` | requests that are recorded and replayed |
-//! | `registry` | plugins from a registry of images |
-//! | `dashboard` | the metrics that the dashboard shows |
-//! | `hostile` | plugins that break |
-//! | `priority` | the priority of a member's threads and of its compiler |
-//! | `machines` | many cores, and little memory |
-//! | `outside` | servers and directories that plugins are granted |
-//! | `targets` | backups to WebDAV, backups larger than a plugin's memory, and failed backups in HEALTH |
-//! | `deployed` | credentials, proxies, retries and read-ahead for S3 |
-//! | `azure` | backups to Azurite, SAS tokens and workload identity |
-//! | `locks` | S3 Object Lock |
-//! | `reloads` | many changes, which leave nothing behind |
-//! | `activation`, `mixed_load` | clients while plugins change |
-//! | `users` | plugins where authentication is on |
-//! | `streams` | long-lived streams whose user loses permission |
-//! | `builtin` | the plugins and the SDK that the binary carries |
-//! | `scripts`, `languages` | policy scripts; the same plugins in Rust, JavaScript, Go and Python |
-//! | `cookbook` | its recipes and the templates: over up to 400 days, and with slips |
-//! | `failing`, `notices` | the trial, and policies that fail; webhooks and Alertmanager |
-//! | `state` | what periodic plugins remember |
-//! | `export` | components that are copied out of a cluster |
-//! | `guide` | the commands of the plugin guide and of the front page |
+//! Plugins: how they are built, loaded, activated and rolled back, and what they decide. Backup targets are in `backup`.
 
 mod activation;
 mod admission;
-mod after_restore;
-mod azure;
-mod backups;
+mod admission_rules;
+mod authentication;
 mod builtin;
 mod command_line;
 mod compaction;
-mod complete_restore;
-mod cookbook;
-mod dashboard;
-mod declared;
-mod deletes;
-mod deployed;
+mod decision_history;
+mod delete_admission;
+mod dry_runs;
 mod export;
-mod failing;
-mod followed;
+mod failing_policies;
+mod faulty_plugins;
 mod golden;
-mod guide;
-mod hostile;
-mod identities;
-mod isolation;
-mod joining;
-mod keys_from;
+mod guard_enforcement;
+mod joining_members;
 mod languages;
 mod lifecycle;
-mod locks;
 mod machines;
 mod mixed_load;
 mod notices;
-mod offline;
-mod outside;
-mod past;
+mod observability;
+mod policy_files;
 mod preview;
-mod priority;
 mod quota;
-mod recorded;
+mod record_and_replay;
 mod registry;
 mod reloads;
-mod replaced_target;
-mod restored;
-mod retention;
-mod rules;
-mod scripts;
-mod second_place;
-mod signed;
-pub(crate) mod simulated;
-mod slips;
+mod script_isolation;
+pub(crate) mod scripts;
+mod signatures;
+pub(crate) mod simulate;
 mod state;
-mod streams;
-mod sweep;
-mod tail;
-mod targets;
-mod trials;
-mod urls;
-mod users;
-mod verification;
+mod stream_permissions;
+mod thread_priority;
+pub(crate) mod workbench;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -121,19 +56,19 @@ use tonic::transport::Channel;
 
 /// The time for a plugin to be prepared, without its compilation.
 const PREPARED_WITHIN: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(50);
+pub(crate) const POLL: Duration = Duration::from_millis(50);
 /// The longest deadline, for calls that work hard and must end for another reason.
-const FAR_DEADLINE: [&str; 2] = ["--deadline-ms", "10000"];
+pub(crate) const FAR_DEADLINE: [&str; 2] = ["--deadline-ms", "10000"];
 
 /// Puts a key through a member. Returns the revision.
-async fn put(cluster: &Cluster, asked: usize, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
+pub(crate) async fn put(cluster: &Cluster, asked: usize, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
     let response = cluster.client(asked).kv.put(kv::put(key.to_owned(), value)).await?;
     Ok(response.into_inner().header.unwrap_or_default().revision)
 }
 
 /// Writes a plugin called `guard` that refuses long values. `bytes` makes its file larger, and `version` tells it from
 /// others.
-fn component(cluster: &Cluster, version: &str, bytes: usize) -> PathBuf {
+pub(crate) fn component(cluster: &Cluster, version: &str, bytes: usize) -> PathBuf {
     let manifest = json!({
         "name": "guard",
         "version": version,
@@ -151,19 +86,19 @@ fn write_file(cluster: &Cluster, name: &str, file: &PluginFile) -> PathBuf {
 }
 
 /// Loads a component through a member.
-fn load(cluster: &Cluster, asked: usize, component: &std::path::Path, words: &[&str]) -> Printed {
+pub(crate) fn load(cluster: &Cluster, asked: usize, component: &std::path::Path, words: &[&str]) -> Printed {
     ask(&cluster.members[asked], &[&["load", component.to_str().unwrap()], words].concat())
 }
 
 /// Saves a script as `script.js`, and loads it through a member.
-fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> Printed {
+pub(crate) fn load_script(cluster: &Cluster, asked: usize, text: &str, words: &[&str]) -> Printed {
     let file = cluster.members[asked].home().join("script.js");
     std::fs::write(&file, text).unwrap();
     load(cluster, asked, &file, &[words, &["--timeout=15m"], &FAR_DEADLINE].concat())
 }
 
 /// The text of a script named `own`.
-fn script(kind: &str, code: &str) -> String {
+pub(crate) fn script(kind: &str, code: &str) -> String {
     format!("/* kuorum\nname = 'own'\nkind = '{kind}'\n*/\nexport function {code}")
 }
 
@@ -189,12 +124,12 @@ async fn load_by_api(cluster: &Cluster, file: &std::path::Path, name: &str, conf
 }
 
 /// A plugin as a member knows it.
-fn inspected(cluster: &Cluster, asked: usize, name: &str) -> Value {
+pub(crate) fn inspected(cluster: &Cluster, asked: usize, name: &str) -> Value {
     ask(&cluster.members[asked], &["inspect", name]).json()["plugin"].clone()
 }
 
 /// Waits until `members` members have prepared the revision in a plugin's slot.
-async fn prepared(cluster: &Cluster, asked: usize, name: &str, slot: &str, members: usize) -> Value {
+pub(crate) async fn prepared(cluster: &Cluster, asked: usize, name: &str, slot: &str, members: usize) -> Value {
     let mut deadline = HangDeadline::after(PREPARED_WITHIN);
     loop {
         let plugin = inspected(cluster, asked, name);
@@ -210,11 +145,11 @@ async fn prepared(cluster: &Cluster, asked: usize, name: &str, slot: &str, membe
 }
 
 /// Revision and mode of a plugin's slot. `None` if it is empty.
-fn slot(plugin: &Value, slot: &str) -> Option<(u64, String)> {
+pub(crate) fn slot(plugin: &Value, slot: &str) -> Option<(u64, String)> {
     let revision = &plugin[slot];
     Some((revision["revision"].as_u64()?, revision["mode"].as_str()?.to_owned()))
 }
 
-fn stands(revision: u64, mode: &str) -> Option<(u64, String)> {
+pub(crate) fn stands(revision: u64, mode: &str) -> Option<(u64, String)> {
     Some((revision, mode.to_owned()))
 }

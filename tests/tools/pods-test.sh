@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Usage: pods-test.sh TOOLS KUBERNETES [ARGUMENT...]
 #
-# Installs what one-node.sh needs into the directory TOOLS, and runs tests/suites/clients/pods.py with the arguments. KUBERNETES is a
+# Installs what one-node.sh needs into the directory TOOLS, and runs tests/suites/deployment/pods.py with the arguments. KUBERNETES is a
 # directory with Kubernetes' programs, or `prebuilt` for conda-forge's. It exits with 77 if this machine can't run a node.
 set -euo pipefail
 shopt -s inherit_errexit
@@ -48,4 +48,4 @@ unpack_runtime
 
 export PATH=$kubernetes:$tools/coredns/bin:$tools/runtime/usr/bin:$tools/runtime/usr/sbin:$PATH:/usr/sbin:/sbin:$tools
 export CNI_PLUGINS=$tools/runtime/usr/lib/cni
-exec "$here/../suites/clients/pods.py" "${@:3}"
+exec "$here/../suites/deployment/pods.py" "${@:3}"

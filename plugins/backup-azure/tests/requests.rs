@@ -1,4 +1,4 @@
-//! The requests that the plugin makes, and what it says when they are refused. `tests/suites/plugin` has Azurite.
+//! The requests that the plugin makes, and what it says when they are refused. `tests/suites/backup` has Azurite.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The requests that the plugin makes, and what it says when they are refused. `tests/suites/plugin` has a real server.
+//! The requests that the plugin makes, and what it says when they are refused. `tests/suites/backup` has a real server.
 
 use std::{cell::RefCell, rc::Rc};
 

@@ -760,7 +760,7 @@ if has interrupted; then
 fi
 
 cd "$golden"
-KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --no-default-features --test suites -- --include-ignored crash::releases::
+KUORUM_BIN=$binary KUORUM_GOLDEN_RECORD=$release "${CARGO:-cargo}" test --workspace --no-default-features --test suites -- --include-ignored upgrade::releases::
 
 # A transcript that another release has already becomes a link.
 cd "$release"

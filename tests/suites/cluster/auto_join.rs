@@ -207,7 +207,7 @@ async fn a_member_that_is_removed_before_its_first_entry_joins_again_if_it_is_de
     let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--auto-join"]).await;
     write(&cluster).await;
     wipe(&mut cluster.members[0]);
-    crate::cluster::corruption::rebuild(&cluster.members[0]);
+    crate::storage::corrupt_members::rebuild(&cluster.members[0]);
     let mut client = cluster.client(1);
     let listed = client.cluster.member_list(pb::MemberListRequest { linearizable: true }).await.unwrap().into_inner();
     let id = listed.members.iter().find(|member| member.name.is_empty()).unwrap().id;

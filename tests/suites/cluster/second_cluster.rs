@@ -11,8 +11,8 @@ use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::{Subject, oracle};
 
-use crate::cluster::corruption::rebuild;
 use crate::cluster::get;
+use crate::storage::corrupt_members::rebuild;
 
 const ENDED_WITHIN: Duration = Duration::from_secs(60);
 const STRICT_OFF: &str = "--strict-reconfig-check=false";

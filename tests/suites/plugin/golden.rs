@@ -9,7 +9,7 @@ use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
-use crate::plugin::offline::{Workbench, answers};
+use crate::plugin::workbench::{Workbench, answers};
 use crate::plugin::{load, put};
 
 /// Every component, with a configuration that it takes.

@@ -18,7 +18,7 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::{Subject, target_dir};
 use serde_json::{Value, json};
 
-use crate::plugin::cookbook::recipe;
+use crate::docs::cookbook::recipe;
 use crate::plugin::{PREPARED_WITHIN, inspected, load_script, put};
 
 /// A cluster with 2% of its quota in use, and with the credentials `hook` for a server.

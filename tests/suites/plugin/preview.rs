@@ -12,7 +12,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::{Value, json};
 
-use crate::plugin::cookbook::recipe;
+use crate::docs::cookbook::recipe;
 use crate::plugin::{load_script, put};
 
 const KEEPER: &str = "compaction-load-aware";

@@ -11,7 +11,7 @@ use kuorum_tests::plugin_file::{KEY, PluginFile};
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
-use crate::plugin::cookbook::recipe;
+use crate::docs::cookbook::recipe;
 use crate::plugin::languages::fixture;
 use crate::plugin::{load, load_script, put};
 

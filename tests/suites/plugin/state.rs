@@ -10,11 +10,11 @@ use kuorum_tests::plugin_command::{ask, backup};
 use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
-use crate::plugin::after_restore::has_warning;
+use crate::docs::cookbook::recipe;
 use crate::plugin::compaction::{OLD_WITHIN, compacted, is_compacted_to, stays_compacted_to, write};
-use crate::plugin::cookbook::recipe;
 use crate::plugin::languages::built;
 use crate::plugin::{inspected, load, load_script, put, script};
+use crate::restore::after_restore::has_warning;
 
 /// Remembers each tag that it was enforced with.
 const COLLECTS_TAGS: &str = "evaluate({ state = { tags: [] } }, { tag }) {

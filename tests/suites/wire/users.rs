@@ -1,7 +1,7 @@
 //! Users, roles and tokens, compared with a real etcd: every call as every user, and random histories on both servers.
 
+mod auth_methods;
 mod streams;
-mod ways;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

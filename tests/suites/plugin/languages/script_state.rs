@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::plugin::offline::Workbench;
+use crate::plugin::workbench::Workbench;
 
 /// Runs a strict compaction script with this body, and returns the report. Each case must be as it expects.
 #[track_caller]

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::status;
 use crate::plugin::compaction::{OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
-use crate::plugin::simulated::ShortenedClock;
+use crate::plugin::simulate::ShortenedClock;
 use crate::plugin::{load_script, put, script};
 
 const COMPACTS_TO: &str = "planCompaction({ last }, { to }) {

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::{is_compacted, policies};
 use crate::plugin::put;
-use crate::plugin::simulated::ShortenedClock;
+use crate::plugin::simulate::ShortenedClock;
 
 const STEPS: u64 = 40;
 /// Longer than the minute of history that no plugin compacts.

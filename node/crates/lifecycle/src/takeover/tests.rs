@@ -1,4 +1,4 @@
-//! Builds directories from fake files, and checks where the files end up. `tests/suites/cluster` does the same with
+//! Builds directories from fake files, and checks where the files end up. `tests/suites/migration` does the same with
 //! real data.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The models of the load and the store. `tests/suites/plugin/simulated.rs` runs plugins, and compares with a real
+//! The models of the load and the store. `tests/suites/plugin/simulate.rs` runs plugins, and compares with a real
 //! member.
 
 use kuorum_proto::kuorum::v1::PrefixLimit;

@@ -1,5 +1,5 @@
-//! Chain verification in both directions, with its messages. `tests/suites/wire/chains.rs` compares many more cases
-//! with etcd.
+//! Chain verification in both directions, with its messages. `tests/suites/wire/certificate_chains.rs` compares
+//! many more cases with etcd.
 
 use rcgen::{CustomExtension, GeneralSubtree, Issuer, NameConstraints};
 

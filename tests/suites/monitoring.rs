@@ -1,0 +1,6 @@
+//! `kuorum status`, `kuorum top`, the alerts and the dashboard.
+
+mod dashboard;
+mod drills;
+mod status_and_top;
+mod waiting_members;

@@ -12,8 +12,6 @@ mod error_texts;
 mod interface;
 mod layers;
 mod problems;
-mod speech;
-mod width;
 
 use std::path::{Path, PathBuf};
 

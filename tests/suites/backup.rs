@@ -4,6 +4,7 @@ pub(crate) mod automatic;
 mod azure;
 mod cloud_identities;
 mod copy_command;
+mod failing_targets;
 pub(crate) mod histories;
 mod history_id;
 mod object_lock;

@@ -4,6 +4,6 @@ mod corrupt_files;
 pub(crate) mod corrupt_members;
 mod kill;
 mod large_values;
-mod store_transfers;
+pub(crate) mod store_transfers;
 pub(crate) mod value_repair;
 mod wal_corruption;

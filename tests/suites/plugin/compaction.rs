@@ -13,6 +13,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
 use crate::plugin::load;
+use crate::plugin::simulate::ShortenedClock;
 
 const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.
@@ -26,6 +27,31 @@ const POLL: Duration = Duration::from_millis(100);
 const VALUE_BYTES: usize = 1_600;
 const VALUES: usize = 12_800;
 const KEYS: usize = 64;
+
+/// The clocks of all members, which save a test the wait for old history.
+pub(super) struct Clocks(Vec<ShortenedClock>);
+
+impl Clocks {
+    /// Starts a cluster with such clocks.
+    pub(super) async fn with_cluster(members: usize, flags: &[&str]) -> (Cluster, Clocks) {
+        let mut cluster = Cluster::new(&Subject::kuorum(), members, flags);
+        let clocks = Clocks(cluster.members.iter_mut().map(ShortenedClock::from_now).collect());
+        cluster.start().await;
+        (cluster, clocks)
+    }
+
+    pub(super) fn jump_by(&self, seconds: u64) {
+        self.0.iter().for_each(|clock| clock.jump_by(seconds));
+    }
+
+    /// Makes the history so far older than a minute. The first jump makes a mark of the timeline due, and the second
+    /// ages it. If the mark comes too late for that, it ages in real time, within [`OLD_WITHIN`].
+    pub(super) async fn age_history(&self) {
+        self.jump_by(11);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        self.jump_by(70);
+    }
+}
 
 pub(super) async fn write(cluster: &Cluster, asked: usize, count: usize) -> i64 {
     let client = cluster.client(asked);
@@ -80,7 +106,7 @@ async fn reads_at(cluster: &Cluster, asked: usize, revision: i64) -> bool {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &NATIVE).await;
+    let (mut cluster, clocks) = Clocks::with_cluster(3, &NATIVE).await;
     let leader = cluster.leader().await;
     let keeps_20 = r#"{"keep":{"minutes":0,"revisions":20},"check_seconds":1}"#;
     load(&cluster, leader, &golden_path(KEEPS), &["--name", KEEPS, "--config-json", keeps_20]).json();
@@ -104,6 +130,7 @@ async fn a_plugin_decides_what_is_compacted_under_one_leader_and_the_next() {
     let next = cluster.leader().await;
     let revision = write(&cluster, next, 50).await;
     keeps_everything(&cluster, next).await;
+    clocks.age_history().await;
     is_compacted_to(&cluster, next, revision - 20, OLD_WITHIN).await;
     assert!(reads_at(&cluster, next, revision - 20).await && !reads_at(&cluster, next, revision - 21).await);
     stays_compacted_to(&cluster, next, revision - 20).await;

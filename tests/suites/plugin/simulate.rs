@@ -47,7 +47,7 @@ const COMPACTS: Configured = Configured {
 /// A full backup and the increment before it may have the same date, so `keep` must not separate them.
 const BACKS_UP: Configured = Configured { name: "tiny-backup-schedule", config: r#"{"hours": 1, "keep": 2}"# };
 
-/// Starts the time of day at START, and moves both clocks ahead by a second for each byte of the file AHEAD. Timed waits are
+/// Shifts the time of day by SHIFT seconds, and moves both clocks ahead by a second for each byte of the file AHEAD. Timed waits are
 /// cut short, so that every thread notices a jump at once.
 const CLOCK: &str = r#"
 #define _GNU_SOURCE
@@ -88,7 +88,7 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return failed;
 }
 __attribute__((constructor)) static void begin(void) {
-    shift = START - time(NULL);
+    shift = SHIFT;
     unsetenv("LD_PRELOAD");
 }"#;
 
@@ -99,11 +99,21 @@ pub(crate) struct ShortenedClock {
 }
 
 impl ShortenedClock {
-    /// Call it right before the member starts.
+    /// A clock that starts at [`START_S`]. Call it right before the member starts.
     pub(crate) fn of(member: &mut Member) -> Self {
+        Self::shifted(member, &format!("{START_S} - time(NULL)"))
+    }
+
+    /// A clock that shows the true time until it jumps. A restart of the member does not set it back.
+    pub(crate) fn from_now(member: &mut Member) -> Self {
+        Self::shifted(member, "0")
+    }
+
+    /// `shift` is an expression in C, which each start of the member evaluates.
+    fn shifted(member: &mut Member, shift: &str) -> Self {
         let [source, library, ahead] = ["clock.c", "clock.so", "ahead"].map(|name| member.home().join(name));
         std::fs::write(&source, CLOCK).unwrap();
-        let constants = [format!("-DSTART={START_S}"), format!("-DAHEAD={ahead:?}")];
+        let constants = [format!("-DSHIFT={shift}"), format!("-DAHEAD={ahead:?}")];
         let mut compiler = Command::new("cc");
         compiler.args(constants).args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl");
         assert!(compiler.status().unwrap().success());
@@ -115,6 +125,10 @@ impl ShortenedClock {
     pub(crate) fn jump_to(&self, seconds: u64) {
         let least = self.ahead.metadata().unwrap().len() + 3;
         self.ahead.set_len(least.max(seconds - self.started.elapsed_us() / 1_000_000)).unwrap();
+    }
+
+    pub(crate) fn jump_by(&self, seconds: u64) {
+        self.ahead.set_len(self.ahead.metadata().unwrap().len() + seconds).unwrap();
     }
 }
 

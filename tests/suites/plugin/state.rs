@@ -11,7 +11,7 @@ use kuorum_tests::subject::{Subject, workspace};
 use serde_json::{Value, json};
 
 use crate::docs::cookbook::recipe;
-use crate::plugin::compaction::{OLD_WITHIN, compacted, is_compacted_to, stays_compacted_to, write};
+use crate::plugin::compaction::{Clocks, OLD_WITHIN, compacted, is_compacted_to, stays_compacted_to, write};
 use crate::plugin::languages::built;
 use crate::plugin::{inspected, load, load_script, put, script};
 use crate::restore::after_restore::has_warning;
@@ -93,7 +93,7 @@ async fn a_state_is_refused_while_older_members_may_run() {
 
 /// Activates a loaded `once-a-day` that keeps 1,000 revisions. The first leader dies between its state and its
 /// compaction, unless the machine is so slow that the history is a minute old by then.
-async fn compacts_once_across_leader_kills(cluster: &mut Cluster) {
+async fn compacts_once_across_leader_kills(cluster: &mut Cluster, clocks: &Clocks) {
     let to = write(cluster, 0, 1_010).await - 1_000;
     ask(&cluster.members[0], &["activate", "once-a-day"]).json();
     eventually!(!state_of(cluster, 0, "once-a-day").is_null(), "it never plans");
@@ -102,6 +102,7 @@ async fn compacts_once_across_leader_kills(cluster: &mut Cluster) {
         cluster.members[leader].kill();
         let next = cluster.leader().await;
         write(cluster, next, 5).await;
+        clocks.age_history().await;
         is_compacted_to(cluster, next, to, OLD_WITHIN).await;
         stays_compacted_to(cluster, next, to).await;
         cluster.members[leader].start_ready().await;
@@ -113,9 +114,9 @@ async fn compacts_once_across_leader_kills(cluster: &mut Cluster) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_daily_compaction_runs_once_across_leader_kills() {
-    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (mut cluster, clocks) = Clocks::with_cluster(3, &[]).await;
     load_script(&cluster, 0, recipe("once-a-day"), &[r#"--config-json={"revisions": 1000}"#]).json();
-    compacts_once_across_leader_kills(&mut cluster).await;
+    compacts_once_across_leader_kills(&mut cluster, &clocks).await;
 }
 
 #[tokio::test]
@@ -126,9 +127,9 @@ async fn a_daily_compaction_in_rust_runs_once_across_leader_kills() {
         pin_dependencies(project);
         std::fs::copy(workspace().join("plugin-sdk/examples/once_a_day.rs"), project.join("src/lib.rs")).unwrap();
     });
-    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    let (mut cluster, clocks) = Clocks::with_cluster(3, &[]).await;
     load(&cluster, 0, &component, &["--as=once-a-day", "--config-json={}"]).json();
-    compacts_once_across_leader_kills(&mut cluster).await;
+    compacts_once_across_leader_kills(&mut cluster, &clocks).await;
 }
 
 #[tokio::test]
@@ -136,7 +137,7 @@ async fn a_daily_compaction_in_rust_runs_once_across_leader_kills() {
 async fn a_backup_that_came_with_a_state_outlives_all_members() {
     let directory = tempfile::tempdir().unwrap();
     let flags = [&format!("--backup-dir={}", directory.path().display()), "--strict-reconfig-check=false"];
-    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &flags).await;
+    let (mut cluster, clocks) = Clocks::with_cluster(3, &flags).await;
     let code = "planBackup({ state, members }) {
         const builds = members.map((member) => member.build);
         return { action: state && state.builds.length < builds.length ? 'full' : 'none', state: { builds }, nextCallInMs: 1000 };
@@ -159,7 +160,7 @@ async fn a_backup_that_came_with_a_state_outlives_all_members() {
     eventually!(state_of(&cluster, 0, "own")["changes"] == 2, "it never sees the new member");
     cluster.kill();
     cluster.start().await;
-    tokio::time::sleep(std::time::Duration::from_secs(55)).await;
+    clocks.jump_by(55);
     eventually!(fulls() == before + 1, "the backup is forgotten");
     assert_eq!(state_of(&cluster, 0, "own")["changes"], 2);
 }

@@ -10,7 +10,7 @@ use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
 use super::status;
-use crate::plugin::compaction::{OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
+use crate::plugin::compaction::{Clocks, OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
 use crate::plugin::simulate::ShortenedClock;
 use crate::plugin::{load_script, put, script};
 
@@ -20,10 +20,22 @@ const COMPACTS_TO: &str = "planCompaction({ last }, { to }) {
 
 async fn enforcing(kind: &str, code: &str, config: &Value, flags: &[&str]) -> Cluster {
     let cluster = Cluster::started(&Subject::kuorum(), 1, flags).await;
-    write(&cluster, 0, 99).await;
-    load_script(&cluster, 0, &script(kind, code), &["--config-json", &config.to_string()]).json();
-    ask(&cluster.members[0], &["activate", "own"]).json();
+    write_and_enforce(&cluster, kind, code, config).await;
     cluster
+}
+
+/// Starts a member whose history is old enough for the compaction plugin that it enforces.
+async fn compacting(code: &str, config: &Value, flags: &[&str]) -> Cluster {
+    let (cluster, clocks) = Clocks::with_cluster(1, flags).await;
+    write_and_enforce(&cluster, "compaction", code, config).await;
+    clocks.age_history().await;
+    cluster
+}
+
+async fn write_and_enforce(cluster: &Cluster, kind: &str, code: &str, config: &Value) {
+    write(cluster, 0, 99).await;
+    load_script(cluster, 0, &script(kind, code), &["--config-json", &config.to_string()]).json();
+    ask(&cluster.members[0], &["activate", "own"]).json();
 }
 
 fn configure(member: &Member, config: &Value, words: &[&str]) -> Value {
@@ -34,7 +46,7 @@ fn configure(member: &Member, config: &Value, words: &[&str]) -> Value {
 #[ignore = "slow"]
 async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_is_near() {
     let flags = ["--auto-compaction-mode=revision", "--auto-compaction-retention=95"];
-    let mut cluster = enforcing("compaction", COMPACTS_TO, &json!({ "to": 10 }), &flags).await;
+    let mut cluster = compacting(COMPACTS_TO, &json!({ "to": 10 }), &flags).await;
     // The replaced flags keep more than the plugin.
     is_compacted_to(&cluster, 0, 5, OLD_WITHIN).await;
     stays_compacted_to(&cluster, 0, 5).await;
@@ -79,7 +91,7 @@ async fn a_typo_that_reaches_the_state_is_held_and_rolled_back() {
     let code = "planCompaction({ state }, { to }) {
         return { compactTo: state?.to, state: { to }, nextCallInMs: 1000, reason: `noted ${state?.to}` };
     }";
-    let cluster = enforcing("compaction", code, &json!({ "to": 10 }), &[]).await;
+    let cluster = compacting(code, &json!({ "to": 10 }), &[]).await;
     is_compacted_to(&cluster, 0, 10, OLD_WITHIN).await;
     configure(&cluster.members[0], &json!({ "to": 90 }), &[]);
     eventually!(ask(&cluster.members[0], &["inspect", "own"]).out.contains("noted 90"), "it never sees the typo");

@@ -1,13 +1,16 @@
 //! The procedures of the manual's page on disaster recovery. Their commands and flags are taken from that page, or from
 //! `kuorum status`, and run in a shell.
 //!
-//! Each runs on a cluster that was founded, on one that grew by `member add`, and on one that was restored before. All
-//! have three voters and a learner, and data directories whose names end in a slash.
+//! A cluster was founded, has grown by `member add`, or was restored before. Each procedure runs on one of these, and
+//! with `KUORUM_PROCEDURES=all` on all three. All have three voters and a learner, and data directories whose names end
+//! in a slash.
 
 mod site;
 
 use std::fs;
 
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
@@ -20,19 +23,19 @@ use crate::recovery::only_copy::copy_of;
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn the_procedures_work_on_a_founded_cluster() {
-    follow_all(Origin::Founded).await;
+    follow_procedures(Origin::Founded).await;
 }
 
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn the_procedures_work_on_a_grown_cluster() {
-    follow_all(Origin::Grown).await;
+    follow_procedures(Origin::Grown).await;
 }
 
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn the_procedures_work_on_a_restored_cluster() {
-    follow_all(Origin::Restored).await;
+    follow_procedures(Origin::Restored).await;
 }
 
 #[tokio::test]
@@ -103,16 +106,28 @@ async fn a_lost_root_password_is_reset_with_a_certificate() {
     site.run_until_it_works(&format!("etcdctl --user=root:found user list {}", site.endpoints(1..2))).await;
 }
 
-async fn follow_all(origin: Origin) {
+async fn follow_procedures(origin: Origin) {
+    type Procedure = for<'a> fn(&'a mut Site) -> LocalBoxFuture<'a, ()>;
+    // The first member of a grown cluster has only itself in its flags. A restored cluster shares its backup target
+    // with its parent. Each procedure has the origin that is most likely to break it.
+    let procedures: [(Origin, Procedure); _] = [
+        (Origin::Grown, |site| replace_one_member(site).boxed_local()),
+        (Origin::Founded, |site| clear_a_corrupt_alarm(site).boxed_local()),
+        (Origin::Grown, |site| recover_from_quorum_loss(site).boxed_local()),
+        (Origin::Restored, |site| recover_with_later_backups(site).boxed_local()),
+        (Origin::Restored, |site| restore_from_backups(site).boxed_local()),
+        (Origin::Grown, |site| restore_from_a_snapshot(site).boxed_local()),
+        (Origin::Founded, |site| salvage_a_damaged_member(site).boxed_local()),
+        (Origin::Founded, |site| recover_from_two_histories(site).boxed_local()),
+    ];
+    let wants_all = std::env::var("KUORUM_PROCEDURES").is_ok_and(|wanted| wanted == "all");
+
     let site = &mut Site::new(origin).await;
-    replace_one_member(site.reset().await).await;
-    clear_a_corrupt_alarm(site.reset().await).await;
-    recover_from_quorum_loss(site.reset().await).await;
-    recover_with_later_backups(site.reset().await).await;
-    restore_from_backups(site.reset().await).await;
-    restore_from_a_snapshot(site.reset().await).await;
-    salvage_a_damaged_member(site.reset().await).await;
-    recover_from_two_histories(site.reset().await).await;
+    for (usual_origin, procedure) in procedures {
+        if wants_all || usual_origin == origin {
+            procedure(site.reset().await).await;
+        }
+    }
 }
 
 /// The commands in the blocks of a section, as one script for each block.

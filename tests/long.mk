@@ -8,7 +8,8 @@ show_test = $(call cargo.$1,test) --test suites -- --include-ignored --nocapture
 # The same plugins in all four languages, and a backup of 200 MiB through Go. `make test-all` leaves out Python. Needs
 # componentize-py in the PATH.
 languages-test: suite-binary ## the same plugins in Rust, JavaScript, Go and Python
-	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 $(call show_test,$(SUITE_PROFILE)) plugin::languages::
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 \
+		$(call show_test,$(SUITE_PROFILE)) plugin::languages:: plugin::state::a_daily_compaction
 
 # `make test-all` loads a built-in plugin and a script on three of these machines.
 machines-test: suite-binary ## load every built-in plugin, a script and Go with 1 to 256 cores, and with 512 MiB

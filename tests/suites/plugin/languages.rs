@@ -20,7 +20,7 @@ use crate::plugin::{FAR_DEADLINE, load, put};
 /// Python takes minutes to compile on a slow machine.
 pub(crate) const LONG_TIMEOUT: &str = "--timeout=15m";
 
-fn languages(default: &str) -> Vec<String> {
+pub(super) fn languages(default: &str) -> Vec<String> {
     std::env::var("KUORUM_LANGUAGES").as_deref().unwrap_or(default).split(',').map(str::to_owned).collect()
 }
 

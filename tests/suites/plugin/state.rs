@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::docs::cookbook::recipe;
 use crate::plugin::compaction::{Clocks, OLD_WITHIN, compacted, is_compacted_to, stays_compacted_to, write};
-use crate::plugin::languages::built;
+use crate::plugin::languages::{built, languages};
 use crate::plugin::{inspected, load, load_script, put, script};
 use crate::restore::after_restore::has_warning;
 
@@ -112,16 +112,8 @@ async fn compacts_once_across_leader_kills(cluster: &mut Cluster, clocks: &Clock
 }
 
 #[tokio::test]
-#[ignore = "slow"]
-async fn a_daily_compaction_runs_once_across_leader_kills() {
-    let (mut cluster, clocks) = Clocks::with_cluster(3, &[]).await;
-    load_script(&cluster, 0, recipe("once-a-day"), &[r#"--config-json={"revisions": 1000}"#]).json();
-    compacts_once_across_leader_kills(&mut cluster, &clocks).await;
-}
-
-#[tokio::test]
 #[ignore = "needs Rust's Wasm target"]
-async fn a_daily_compaction_in_rust_runs_once_across_leader_kills() {
+async fn a_daily_compaction_runs_once_across_leader_kills() {
     let home = tempfile::tempdir().unwrap();
     let component = built(home.path(), "rust", "compaction", |project| {
         pin_dependencies(project);
@@ -130,6 +122,14 @@ async fn a_daily_compaction_in_rust_runs_once_across_leader_kills() {
     let (mut cluster, clocks) = Clocks::with_cluster(3, &[]).await;
     load(&cluster, 0, &component, &["--as=once-a-day", "--config-json={}"]).json();
     compacts_once_across_leader_kills(&mut cluster, &clocks).await;
+    drop(cluster);
+
+    // `make languages-test` repeats the scenario with the cookbook's script.
+    if languages("rust").iter().any(|language| language == "js") {
+        let (mut cluster, clocks) = Clocks::with_cluster(3, &[]).await;
+        load_script(&cluster, 0, recipe("once-a-day"), &[r#"--config-json={"revisions": 1000}"#]).json();
+        compacts_once_across_leader_kills(&mut cluster, &clocks).await;
+    }
 }
 
 #[tokio::test]

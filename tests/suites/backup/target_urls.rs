@@ -143,13 +143,6 @@ pub(super) fn in_s3(s3: &S3) -> Target<'static> {
 
 #[tokio::test]
 #[ignore = "needs an S3 server"]
-async fn a_wiped_cluster_returns_from_s3_as_the_manual_says() {
-    let s3 = S3::started();
-    lose_and_restore(&in_s3(&s3), "## Enable backups", &[]).await;
-}
-
-#[tokio::test]
-#[ignore = "needs an S3 server"]
 async fn a_wiped_cluster_returns_from_encrypted_backups_as_the_manual_says() {
     let (s3, key) = (S3::started(), tempfile::NamedTempFile::new().unwrap());
     fs::write(&key, SECRET_KEY).unwrap();

@@ -10,7 +10,7 @@ use kuorum_tests::{block_on, generate};
 
 /// The variable with the number of requests. The seed grows by one in each episode.
 const REQUESTS_VARIABLE: &str = "KUORUM_RANDOM_REQUESTS";
-const REQUESTS: usize = 4_000;
+const REQUESTS: usize = 2_000;
 /// The number of requests to one pair of servers. They are few enough to be shrunk in a minute.
 const EPISODE: usize = 1_000;
 

@@ -18,7 +18,7 @@ pub mod space;
 pub mod text;
 pub mod unsynced;
 
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::LazyLock;
 use std::{fs, io};
@@ -108,6 +108,31 @@ impl FileLimits {
         let [tables, peers, metrics, clients] =
             [tables, peers, metrics, clients].map(|files| usize::try_from(files).unwrap_or(usize::MAX));
         Self { tables, peers, metrics, clients }
+    }
+}
+
+/// Creates a directory and its missing parents, and syncs the parent of each. Without that sync, a power cut can lose
+/// the directory with all that was synced inside it.
+///
+/// The mode is 0700, as in etcd, because a member's files hold every secret that clients store.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    let parent = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    if parent != path {
+        create_private_dir(parent)?;
+    }
+
+    match fs::DirBuilder::new().mode(0o700).create(path) {
+        // Another process was faster.
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
+        created => created?,
+    }
+    match fs::File::open(parent) {
+        // A parent that may be written but not read can't be synced.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        opened => opened?.sync_all(),
     }
 }
 

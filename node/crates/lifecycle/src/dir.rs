@@ -28,7 +28,7 @@ mod wal_location;
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, DirEntryExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
@@ -328,19 +328,14 @@ pub fn new_wal_metadata(MemberIdentity { cluster_id, member_id }: MemberIdentity
     Metadata { node_id: member_id.0, cluster_id: cluster_id.0, data_dir: rand::random::<u64>().max(1) }
 }
 
-/// Creates a private directory and its parents, unless it exists. The error says what the operator can do.
+/// Creates a private directory and its parents durably, unless it exists. The error says what the operator can do.
 pub fn make_dir(path: &Path) -> Result<()> {
-    let Err(error) = create_private(path) else { return Ok(()) };
+    let Err(error) = files::create_private_dir(path) else { return Ok(()) };
 
     if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotADirectory) {
         bail!("{}: a file stands where a directory is needed; move it or use another --data-dir", path.display());
     }
     bail!("{}: can't make the directory ({error}); make it writable or use another --data-dir", path.display())
-}
-
-/// Creates a directory and its parents with mode 0700, as etcd does. The files hold every secret that clients store.
-fn create_private(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 /// Retries a lock until the timeout, since the process that holds it may be about to exit.

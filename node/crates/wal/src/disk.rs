@@ -6,12 +6,12 @@
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt as _, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use kuorum_base::files::{disk_reserve, removal};
+use kuorum_base::files::{self, disk_reserve, removal};
 
 /// One directory. `sync_dir` makes a name durable. A file's own sync does not.
 pub trait Disk: Send + Sync {
@@ -66,7 +66,7 @@ pub struct FileDisk {
 impl FileDisk {
     /// Opens the directory and takes its lock. Makes missing directories first.
     pub fn open(path: &Path) -> io::Result<Self> {
-        make_directory(path)?;
+        files::create_private_dir(path)?;
         let directory = File::open(path)?;
         match directory.try_lock() {
             Ok(()) => Ok(Self { path: path.to_owned(), directory, is_read_only: false }),
@@ -82,20 +82,6 @@ impl FileDisk {
     pub fn open_to_read(path: &Path) -> io::Result<Self> {
         Ok(Self { path: path.to_owned(), directory: File::open(path)?, is_read_only: true })
     }
-}
-
-/// Creates each missing directory and syncs its parent. Without that sync a power cut can lose the whole directory.
-fn make_directory(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return Ok(());
-    }
-    let parent = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    make_directory(parent)?;
-    match fs::DirBuilder::new().mode(0o700).create(path) {
-        Err(source) if source.kind() != io::ErrorKind::AlreadyExists => return Err(source),
-        Ok(()) | Err(_) => {}
-    }
-    File::open(parent)?.sync_all()
 }
 
 impl Disk for FileDisk {

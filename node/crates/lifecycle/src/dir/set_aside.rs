@@ -21,9 +21,7 @@ use kuorum_raft::snapshot_transfer::checkpoint_name;
 use serde::{Deserialize, Serialize};
 
 use super::removal::is_wal_file;
-use super::{
-    Marker, MemberDir, create_private, crosses_file_systems, first_unused_path, names, replace_file, sync_dir,
-};
+use super::{Marker, MemberDir, crosses_file_systems, first_unused_path, names, replace_file, sync_dir};
 use crate::error::{FileError, at};
 use crate::plan::Shortage;
 
@@ -138,7 +136,7 @@ impl MemberDir {
             self.finish_copy()?;
 
             let copy = self.begin_copy(record)?;
-            create_private(&copy.wal_dir).map_err(at(&copy.wal_dir))?;
+            files::create_private_dir(&copy.wal_dir).map_err(at(&copy.wal_dir))?;
             self.move_stores(&[store], &copy)?;
             self.finish_copy()?;
         }
@@ -180,7 +178,7 @@ impl MemberDir {
     /// Creates the unfinished copy, and returns its directories. If it exists already, it keeps its record.
     fn begin_copy(&self, record: &CopyRecord) -> Result<Self, FileError> {
         let copy = Self::within(&self.path.join(UNFINISHED));
-        ballast::retry_if_full(files::is_no_space, || create_private(&copy.path)).map_err(at(&copy.path))?;
+        ballast::retry_if_full(files::is_no_space, || files::create_private_dir(&copy.path)).map_err(at(&copy.path))?;
 
         if !copy.data_dir.join(RECORD).exists() {
             SetAside { path: copy.data_dir.clone(), record: record.clone() }.save_record()?;
@@ -214,7 +212,7 @@ impl MemberDir {
         }
 
         let destination = self.linked_wal(copy).unwrap_or_else(|| copy.wal_dir.clone());
-        create_private(&destination).map_err(at(&destination))?;
+        files::create_private_dir(&destination).map_err(at(&destination))?;
         copy.sync()?;
 
         for name in names(&self.wal_dir)? {

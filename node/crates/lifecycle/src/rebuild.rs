@@ -47,7 +47,7 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
     let locked = Locked::take(config)?;
     locked.dir.check_wal_is_not_elsewhere()?;
     if let Some(identity) = locked.dir.unfinished_rebuild()? {
-        return locked.finish(identity, &[]);
+        return locked.finish(identity);
     }
     if let Some(shortage) = locked.dir.shortage_for_rebuild() {
         let finding = "nothing was changed".to_owned();
@@ -59,8 +59,8 @@ pub fn on_command(config: &Config, options: &Options) -> Result<MemberId> {
 
     let corruption = locked.dir.read(Marker::Corrupt)?;
     let reason = corruption.unwrap_or_else(|| "`kuorum member rebuild` was run".to_owned());
-    locked.dir.record_new_id(identity, Some(reason))?;
-    locked.finish(identity, &peers)
+    locked.dir.record_new_id(identity, Some(reason), &peers)?;
+    locked.finish(identity)
 }
 
 /// Asks the other members to add this one under a new id, as a learner or in its former place. Returns that identity.
@@ -133,14 +133,14 @@ pub(crate) fn execute(
         }
     };
 
-    locked.dir.record_new_id(identity, reason)?;
-    locked.finish(identity, peers).map(Outcome::Rebuilt)
+    locked.dir.record_new_id(identity, reason, peers)?;
+    locked.finish(identity).map(Outcome::Rebuilt)
 }
 
 /// Completes a rebuild that the others have agreed to.
 pub(crate) fn finish(config: &Config, identity: MemberIdentity) -> Result<()> {
     let locked = Locked::take(config)?;
-    locked.finish(identity, &[])?;
+    locked.finish(identity)?;
     Ok(())
 }
 
@@ -201,11 +201,9 @@ impl Locked {
         Ok(Self { config, dir, _location: location, _lock: lock })
     }
 
-    /// Sets the data aside, makes an empty WAL for `identity`, and saves the history that `peers` report.
-    fn finish(&self, identity: MemberIdentity, peers: &[Peer]) -> Result<MemberId> {
+    /// Sets the data aside, and makes an empty WAL for `identity`.
+    fn finish(&self, identity: MemberIdentity) -> Result<MemberId> {
         self.dir.finish_rebuild(&self.config, identity)?;
-        known_peers::inherit_history(&self.dir, peers)?;
-        self.dir.chown_to_owner(&self.config);
         Ok(identity.member_id)
     }
 }

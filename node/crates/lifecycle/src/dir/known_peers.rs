@@ -124,20 +124,23 @@ pub(crate) fn save_history(dir: &MemberDir, directory: u64, history: &History) -
     dir.write(Marker::History, serde_json::to_vec(&saved).expect("ids are always JSON"))
 }
 
-/// Saves the history that `peers` agree on, so that a member that has just joined knows the time before it. Does
-/// nothing if its WAL can't be read, or the peers report no agreed history of its cluster.
-pub(crate) fn inherit_history(dir: &MemberDir, peers: &[Peer]) -> Result<(), FileError> {
-    let Some(metadata) = dir.read_wal().map(|log| log.metadata) else { return Ok(()) };
+/// Returns the history that a member inherits when it joins `cluster`, so that it knows the time before it. Returns
+/// `None` if `peers` report no agreed history of that cluster.
+pub fn history_to_inherit(cluster: ClusterId, peers: &[Peer]) -> Option<History> {
+    let reported = peers.iter().filter_map(Peer::member).map(|peer| &peer.history);
+    let agreed = History::agreed(reported.filter(|history| history.cluster == cluster))?;
 
-    let reported = peers.iter().filter_map(Peer::member).map(|cluster| &cluster.history);
-    let of_own_cluster = reported.filter(|history| history.cluster.0 == metadata.cluster_id);
-    let Some(agreed) = History::agreed(of_own_cluster) else { return Ok(()) };
+    // The member learns of removals from the Raft log.
+    Some(History { removed: Vec::new(), ..agreed })
+}
 
-    let History { cluster, directories, forced_out, last_force, ancestry, .. } = agreed;
-    if !forced_out.is_empty() {
-        dir.write(Marker::ForcedOut, serde_json::to_vec(&forced_out).expect("ids are always JSON"))?;
+/// Saves an inherited history. `directory` is the id in the member's new WAL. Call it before that WAL is created: a
+/// member that has its WAL does not ask for the history again.
+pub(crate) fn save_inherited(dir: &MemberDir, directory: u64, history: &History) -> Result<(), FileError> {
+    if !history.forced_out.is_empty() {
+        dir.write(Marker::ForcedOut, serde_json::to_vec(&history.forced_out).expect("ids are always JSON"))?;
     }
-    save_history(dir, metadata.data_dir, &History { directories, last_force, ancestry, ..History::new(cluster) })
+    save_history(dir, directory, &History { forced_out: Vec::new(), ..history.clone() })
 }
 
 /// Records that a forced start drops all members except `own`, without their consent. They may have writes that this

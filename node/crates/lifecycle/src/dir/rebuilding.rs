@@ -17,6 +17,7 @@ use anyhow::{Context as _, Result, bail};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_member::flags::log_options;
+use kuorum_member::history::History;
 use kuorum_state::cluster::MemberIdentity;
 use kuorum_wal::{FileDisk, HardState, Log};
 use rustix::process::geteuid;
@@ -24,14 +25,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{CopyRecord, Marker, MemberDir, known_peers, make_dir, names, new_wal_metadata};
 use crate::error::{FileError, at};
-use crate::plan::ForceFlag;
+use crate::plan::{ForceFlag, Peer};
 
 /// The step that the marker `rebuilding` records.
 pub(crate) enum RebuildProgress {
     /// The other members may have removed this member.
     Requested,
     /// The other members have added this member under a new id.
-    Added(Addition),
+    Added(Box<Addition>),
 }
 
 /// The new identity of a member that is being rebuilt.
@@ -43,6 +44,8 @@ pub(crate) struct Addition {
     former: Option<u64>,
     /// Why the member is rebuilt. Older builds do not record it.
     reason: Option<String>,
+    /// The history that the member inherits from the others. Older builds do not record it.
+    history: Option<History>,
 }
 
 impl MemberDir {
@@ -55,13 +58,20 @@ impl MemberDir {
         self.write(Marker::Rebuilding, json)
     }
 
-    /// Records the id that the others have given this member. From here on, every start finishes the rebuild.
-    pub(crate) fn record_new_id(&self, identity: MemberIdentity, reason: Option<String>) -> Result<(), FileError> {
+    /// Records the id that the others have given this member, and the history that `peers` report. From here on,
+    /// every start finishes the rebuild.
+    pub(crate) fn record_new_id(
+        &self,
+        identity: MemberIdentity,
+        reason: Option<String>,
+        peers: &[Peer],
+    ) -> Result<(), FileError> {
         self.change_force_flag(ForceFlag::after_rebuild)?;
 
         let former_id = self.read_wal().map_or(0, |log| log.metadata.node_id);
-        let addition = Addition { identity, former: Some(former_id), reason };
-        self.record_rebuild(RebuildProgress::Added(addition))
+        let history = known_peers::history_to_inherit(identity.cluster_id, peers);
+        let addition = Addition { identity, former: Some(former_id), reason, history };
+        self.record_rebuild(RebuildProgress::Added(Box::new(addition)))
     }
 
     /// Returns the new identity of an unfinished rebuild, or `None` if there is none to finish. Removes the marker if
@@ -132,8 +142,12 @@ impl MemberDir {
             self.guard_against_etcd();
         }
 
+        let metadata = new_wal_metadata(identity);
+        if let Some(history) = &addition.history {
+            known_peers::save_inherited(self, metadata.data_dir, history)?;
+        }
         let disk = FileDisk::open(&self.wal_dir).map_err(at(&self.wal_dir))?;
-        let created = Log::create(Arc::new(disk), new_wal_metadata(identity), log_options(config));
+        let created = Log::create(Arc::new(disk), metadata, log_options(config));
         drop(created.with_context(|| self.wal_dir.display().to_string())?);
 
         self.chown_to_owner(config);
@@ -143,7 +157,7 @@ impl MemberDir {
 
     /// Gives the files that root created to the data directory's owner, whose service could not start otherwise. Does
     /// nothing unless this process runs as root.
-    pub(crate) fn chown_to_owner(&self, config: &Config) {
+    fn chown_to_owner(&self, config: &Config) {
         let Some(owner) = self.non_root_owner(config) else { return };
         if !geteuid().is_root() {
             return;
@@ -240,7 +254,7 @@ mod tests {
             lay_out(&dir, left);
             // The second round is a crash after the new WAL was made.
             for _ in 0..2 {
-                dir.record_new_id(IDENTITY, None).unwrap();
+                dir.record_new_id(IDENTITY, None, &[]).unwrap();
                 resume(&config);
                 assert_eq!(dir.read_wal().unwrap().metadata.node_id, 8);
                 assert_eq!(names(&dir.path).unwrap(), ["set-aside-1", "snap", "wal"], "{left:?}");
@@ -261,7 +275,9 @@ mod tests {
         let mut log = Log::create(disk, new_wal_metadata(IDENTITY), LogOptions::default()).unwrap();
         log.append(&[], Some(&HardState { term: Term::new(3), vote: 8, ..HardState::default() }), true).unwrap();
         drop(log);
-        let added = |identity, former| RebuildProgress::Added(Addition { identity, former, reason: None });
+        let added = |identity, former| {
+            RebuildProgress::Added(Box::new(Addition { identity, former, reason: None, history: None }))
+        };
         let earlier = MemberIdentity { member_id: MemberId(6), ..IDENTITY };
         for (progress, stays) in
             [(added(IDENTITY, None), false), (added(earlier, Some(5)), false), (RebuildProgress::Requested, true)]

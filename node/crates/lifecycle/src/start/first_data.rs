@@ -12,7 +12,8 @@ use kuorum_member::member_state::Phase;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 
 use super::{Start, StartParts};
-use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir, known_peers};
+use crate::dir::known_peers::{history_to_inherit, save_inherited};
+use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{Backups, Peer, Plan};
 use crate::restore::{self, AutomaticBump, FirstRestore, Undone};
@@ -52,15 +53,14 @@ impl Start<'_> {
             return self.restore(config, from, *running);
         }
         let identity = choose_identity(config, plan)?;
-        write_empty_wal(config, &dir, plan, identity)?;
 
         // A member that joins takes over the history of its peers.
-        match plan {
-            Plan::JoinAsAdded => known_peers::inherit_history(&dir, &poll::poll(config, QUICK_TIMEOUT)?)?,
-            Plan::JoinRestored(_) => known_peers::inherit_history(&dir, peers)?,
-            _ => {}
-        }
-        Ok(())
+        let inherited = match plan {
+            Plan::JoinAsAdded => history_to_inherit(identity.cluster_id, &poll::poll(config, QUICK_TIMEOUT)?),
+            Plan::JoinRestored(_) => history_to_inherit(identity.cluster_id, peers),
+            _ => None,
+        };
+        write_empty_wal(config, plan, identity, inherited)
     }
 
     /// Restores the data of `--restore-from`. `running` is the cluster that the peers already run, if any.
@@ -118,13 +118,10 @@ impl Start<'_> {
 /// Makes this member an initial member without data of `cluster`, which another initial member has restored. It votes
 /// for that member, and gets a Raft snapshot from it.
 fn join_first_restore(config: &Config, cluster: ClusterId, ancestry: Option<Ancestry>) -> Result<()> {
-    let dir = MemberDir::of(config);
     let identity = MemberIdentity { cluster_id: cluster, ..flags::identity_from_flags(config) };
-    write_empty_wal(config, &dir, &Plan::JoinRestored(cluster), identity)?;
-
     // The other member may not answer polls for its history yet.
-    let Some(wal) = dir.read_wal() else { return Ok(()) };
-    Ok(known_peers::save_history(&dir, wal.metadata.data_dir, &History { ancestry, ..History::new(cluster) })?)
+    let history = History { ancestry, ..History::new(cluster) };
+    write_empty_wal(config, &Plan::JoinRestored(cluster), identity, Some(history))
 }
 
 /// Returns the cluster id and the member id with which a member without data starts under this plan. A member that was
@@ -150,7 +147,8 @@ fn choose_identity(config: &Config, plan: &Plan) -> Result<MemberIdentity> {
 
 /// Sets any leftover store aside, writes the markers that the plan needs, and then creates an empty WAL with these ids.
 /// The caller holds the lock of the directory, and has checked that it has no WAL.
-fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: MemberIdentity) -> Result<()> {
+fn write_empty_wal(config: &Config, plan: &Plan, identity: MemberIdentity, inherited: Option<History>) -> Result<()> {
+    let dir = MemberDir::of(config);
     dir.clear_stores()?;
     dir.remove(Marker::ForcedOut)?;
 
@@ -166,8 +164,12 @@ fn write_empty_wal(config: &Config, dir: &MemberDir, plan: &Plan, identity: Memb
         );
     }
 
-    let options = flags::log_options(config);
-    let wal = restore::make_empty_wal(dir.wal_dir(), dir::new_wal_metadata(identity), options)?;
+    let metadata = dir::new_wal_metadata(identity);
+    if let Some(history) = inherited {
+        save_inherited(&dir, metadata.data_dir, &history)?;
+    }
+
+    let wal = restore::make_empty_wal(dir.wal_dir(), metadata, flags::log_options(config))?;
     // The next inspection opens the WAL again.
     drop(wal);
     Ok(())

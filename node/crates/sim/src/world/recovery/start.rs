@@ -1,5 +1,6 @@
 //! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
 
+use kuorum_lifecycle::dir::known_peers::history_to_inherit;
 use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::plan::{
     self, Backups, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, InitialSlot, OwnData, Peer, PeerAnswer,
@@ -7,7 +8,6 @@ use kuorum_lifecycle::plan::{
 };
 use kuorum_lifecycle::{force, recovery};
 use kuorum_member::high_water::HighWater;
-use kuorum_member::history::History;
 use kuorum_member::member_state::Coverage;
 use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 
@@ -336,10 +336,9 @@ impl World {
     fn begin_empty(&mut self, number: usize, identity: MemberIdentity) {
         let mut data = Data::new(identity, self.random.next(), MemberFiles::new(identity.member_id.0, &[], &self.plan));
         let machine = self.machine(number);
-        let told =
-            machine.start.earlier_peers.iter().flatten().filter_map(Peer::member).map(|cluster| &cluster.history);
-        if let Some(history) = History::agreed(told.filter(|history| history.cluster == identity.cluster_id)) {
-            data.history = History { removed: Vec::new(), ..history };
+        let peers = machine.start.earlier_peers.as_deref().unwrap_or_default();
+        if let Some(history) = history_to_inherit(identity.cluster_id, peers) {
+            data.history = history;
         }
         machine.volume.data = Some(data);
     }

@@ -18,6 +18,7 @@ pub mod current;
 pub mod fence;
 mod founding;
 pub mod known_peers;
+mod markers;
 mod pinning;
 mod rebuilding;
 mod recoveries;
@@ -189,7 +190,7 @@ impl MemberDir {
     }
 
     /// Returns the conflict that [`Self::mark_conflict`] has recorded, if any.
-    pub(crate) fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
+    fn conflict(&self) -> Result<Option<LogConflict>, FileError> {
         let Some(text) = self.read(Marker::Conflict)? else { return Ok(None) };
 
         // The marker of a fork holds the leader's id. The marker of lost entries is empty.

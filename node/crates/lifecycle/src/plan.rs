@@ -1,4 +1,5 @@
 //! Decides what a starting member does. [`plan`] is a pure function, which the server and the simulation share.
+//! [`classify`] finds the state of the directory.
 //!
 //! | directory | plan |
 //! |---|---|
@@ -34,6 +35,7 @@ pub mod fencing;
 mod forced_bump;
 mod forcing;
 mod former_cluster;
+mod markers;
 mod membership_status;
 mod rebuilding;
 mod situation;
@@ -47,7 +49,8 @@ use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
 pub use self::forced_bump::{ForcedBump, high_water_of};
-pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole};
+pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole, Seat};
+pub use self::markers::{Content, Markers, OpeningFlags, Rebuilding, classify};
 pub use self::membership_status::{MembershipStatus, beside_callers, membership};
 pub(crate) use self::rebuilding::join_as_learner;
 pub use self::situation::{

@@ -204,8 +204,9 @@ impl Start<'_> {
 
         let dir = MemberDir::of(&inspection.config);
         let own_revision = inspection.summary.as_ref().map_or(0, |data| data.revision);
-        let high_water = dir.high_water().merge(HighWater { revision: own_revision, generation: 0 });
-        let has_leftover_force = matches!(inspection.force_flag, ForceFlag::Used | ForceFlag::Spent | ForceFlag::Void);
+        let high_water = inspection.markers.high_water.merge(HighWater { revision: own_revision, generation: 0 });
+        let force_flag = inspection.markers.force_flag;
+        let has_leftover_force = matches!(force_flag, ForceFlag::Used | ForceFlag::Spent | ForceFlag::Void);
         let is_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
         let phase = waiting_phase(&inspection.directory);
 

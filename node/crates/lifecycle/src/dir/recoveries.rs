@@ -31,13 +31,20 @@ const REFUSED: &str = "refused";
 impl MemberDir {
     /// Returns what earlier starts have done with `--force-new-cluster`. A corrupt marker counts as a refusal.
     pub(crate) fn force_flag(&self) -> Result<ForceFlag, FileError> {
-        let Some(text) = self.read(Marker::ForceFlag)? else { return Ok(ForceFlag::New) };
-        Ok(match text.split_whitespace().next() {
+        Ok(self.force_flag_and_notification()?.0)
+    }
+
+    /// Returns [`Self::force_flag`], and whether [`Self::record_notification`] ran in this very directory. That is false
+    /// in a copy of the directory, since the original may have served since.
+    pub(super) fn force_flag_and_notification(&self) -> Result<(ForceFlag, bool), FileError> {
+        let Some(text) = self.read(Marker::ForceFlag)? else { return Ok((ForceFlag::New, false)) };
+        let flag = match text.split_whitespace().next() {
             Some(USED) => ForceFlag::Used,
             Some(SPENT) if text.trim() == VOID => ForceFlag::Void,
             Some(SPENT) => ForceFlag::Spent,
             Some(_) | None => ForceFlag::Refused,
-        })
+        };
+        Ok((flag, text == self.used_with_inode()?))
     }
 
     /// Records durably what this start has done with `--force-new-cluster`.
@@ -70,12 +77,6 @@ impl MemberDir {
     /// Records that `--force-new-cluster` was used together with `--notify-clients` in this directory.
     pub(crate) fn record_notification(&self) -> Result<(), FileError> {
         self.write(Marker::ForceFlag, self.used_with_inode()?)
-    }
-
-    /// Returns whether [`Self::record_notification`] ran in this very directory. Returns false in a copy of that
-    /// directory, since the original may have served since.
-    pub(crate) fn has_notified_in_place(&self) -> Result<bool, FileError> {
-        Ok(self.read(Marker::ForceFlag)? == Some(self.used_with_inode()?))
     }
 
     /// Returns the marker text `used INODE`. The inode of `member` distinguishes this directory from a copy of it.

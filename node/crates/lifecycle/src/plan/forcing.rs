@@ -12,9 +12,10 @@ use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
 
 use super::{
-    ClusterView, Flags, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership,
+    ClusterView, Flags, Markers, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership,
     plan_with_intact_data, related_peers, running_peers,
 };
+use crate::dropped::Dropped;
 
 /// For how long the others must show no quorum. Voters that have just started elect a leader in this time.
 const SILENCE_MS_MIN: u64 = 5_000;
@@ -55,6 +56,15 @@ pub enum ForcedRole {
     Standby,
     /// Another forced start has excluded it, and the operator goes back.
     Excluded,
+}
+
+/// The place of a member in the member list of its own data.
+#[derive(Clone, Copy, Debug)]
+pub struct Seat {
+    /// Whether none of the listed peer URLs leads to this process.
+    pub is_copy: bool,
+    pub is_standby: bool,
+    pub has_others: bool,
 }
 
 /// The facts that a start with `--force-new-cluster` has gathered so far.
@@ -110,6 +120,20 @@ impl ForceFlag {
 }
 
 impl ForcedRole {
+    /// Returns the role of a member with this seat and these markers.
+    pub fn of(seat: Seat, markers: &Markers) -> Self {
+        if seat.is_copy {
+            return Self::Copy;
+        }
+        if seat.is_standby {
+            return Self::Standby;
+        }
+        if markers.dropped == Some(Dropped::Excluded) {
+            return Self::Excluded;
+        }
+        if seat.has_others { Self::Member } else { Self::Alone }
+    }
+
     /// Returns whether a forced start in this role stops the dropped members, even if they have a quorum.
     fn fences(self) -> bool {
         matches!(self, Self::Standby | Self::Excluded)

@@ -86,7 +86,7 @@ impl Start<'_> {
             }
             Plan::Rebuild(planned) => self.rebuild(planned, inspection, peers),
             Plan::Bootstrap | Plan::Restore { .. } | Plan::JoinAsAdded | Plan::JoinRestored(_) => {
-                self.make_first_data(config, &plan, peers)?;
+                self.make_first_data(&inspection, &plan, peers)?;
                 Ok(Step::Acted)
             }
         }

@@ -11,6 +11,7 @@ use kuorum_member::history::{Ancestry, History};
 use kuorum_member::member_state::Phase;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 
+use super::inspection::Inspection;
 use super::{Start, StartParts};
 use crate::dir::known_peers::{history_to_inherit, save_inherited};
 use crate::dir::{self, LOCK_TIMEOUT, Marker, MemberDir};
@@ -25,9 +26,10 @@ const BOOTSTRAP_LINGER: Duration = Duration::from_millis(750);
 impl Start<'_> {
     /// Executes a plan for an empty directory. A restore writes a store and a WAL. Any other plan writes only an empty
     /// WAL with the member's ids. Does nothing if the directory has a WAL by now.
-    pub(super) fn make_first_data(&mut self, config: &Config, plan: &Plan, peers: &[Peer]) -> Result<()> {
+    pub(super) fn make_first_data(&mut self, inspection: &Inspection, plan: &Plan, peers: &[Peer]) -> Result<()> {
+        let config = &inspection.config;
         let dir = MemberDir::of(config);
-        if dir.has(Marker::Agreement) {
+        if inspection.markers.has_agreed {
             warn!(
                 "auto-join: bootstrapping a new cluster, since no initial member had data",
                 restores = config.restore.is_some()

@@ -9,7 +9,7 @@ use kuorum_member::member_state::WaitReport;
 
 use super::inspection::{Inspection, Opened};
 use super::{DISK_RETRY_DELAY, Start, StartParts, Step};
-use crate::dir::{Marker, MemberDir};
+use crate::dir::MemberDir;
 use crate::force::{self, Force};
 use crate::open::DataDir;
 use crate::peer_urls;
@@ -57,8 +57,8 @@ impl Start<'_> {
         }
 
         let listened_ms = self.probing_since.map_or(0, |since| since.elapsed_ms());
-        let Inspection { force_flag: flag, forced_role: role, partner, .. } = *inspection;
-        ForceAttempt { flag, role, partner, listened_ms, callers }
+        let Inspection { forced_role: role, partner, .. } = *inspection;
+        ForceAttempt { flag: inspection.markers.force_flag, role, partner, listened_ms, callers }
     }
 
     /// Drops all other members, bumps the revision if the flags ask for that, and ends the start. If an earlier start
@@ -66,12 +66,12 @@ impl Start<'_> {
     pub(super) fn force(&mut self, opened: Opened, inspection: &Inspection, peers: &[Peer]) -> Result<Step> {
         let Opened { location, data } = opened;
         let own = inspection.directory.own_data().expect("the data is open");
-        let known = data.dir.high_water().merge(high_water_of(peers));
+        let known = inspection.markers.high_water.merge(high_water_of(peers));
         let bump_revision = self.revisions_to_bump(&data, inspection, known)?;
 
         let entry = data.members.get(own.member);
         let has_moved = entry.is_some_and(|entry| peer_urls::after_force(&location.config, &entry).is_some());
-        if self.is_repetition(&data, inspection)? && bump_revision == 0 && !has_moved {
+        if self.is_repetition(inspection) && bump_revision == 0 && !has_moved {
             warn!(
                 "--force-new-cluster and --notify-clients were applied at an earlier start, and are ignored: remove \
                  them"
@@ -79,9 +79,9 @@ impl Start<'_> {
             return self.serve(Opened { location, data });
         }
 
-        let flag = inspection.force_flag;
+        let flag = inspection.markers.force_flag;
         let role = inspection.forced_role;
-        let is_leftover = flag == ForceFlag::Used && role == ForcedRole::Alone && is_intact(&data, inspection);
+        let is_leftover = flag == ForceFlag::Used && role == ForcedRole::Alone && is_intact(inspection);
         let keeps_history = is_leftover && bump_revision == 0 && !has_moved;
         let forced_start = Force { own, role, flag, known, bump_revision, keeps_history };
         let data = force::run(&location.config, data, &forced_start)?;
@@ -111,8 +111,8 @@ impl Start<'_> {
                 highest_known: known.revision.max(highest_backed_up()),
                 role: inspection.forced_role,
                 has_standby: !inspection.standbys.is_empty(),
-                was_dropped: data.dir.has(Marker::Dropped),
-                is_repetition: self.is_repetition(data, inspection)?,
+                was_dropped: inspection.markers.dropped.is_some(),
+                is_repetition: self.is_repetition(inspection),
             };
             return Ok(bump.revisions());
         }
@@ -126,11 +126,11 @@ impl Start<'_> {
 
     /// Returns whether `--force-new-cluster` with `--notify-clients` has already acted on this directory, so that the
     /// data is intact and there is no other member to drop.
-    fn is_repetition(&self, data: &DataDir, inspection: &Inspection) -> Result<bool> {
-        let is_intact = is_intact(data, inspection);
+    fn is_repetition(&self, inspection: &Inspection) -> bool {
+        let is_intact = is_intact(inspection);
         let is_alone = matches!(inspection.forced_role, ForcedRole::Alone | ForcedRole::Copy);
 
-        Ok(self.parts.options.has_automatic_bump && is_intact && is_alone && data.dir.has_notified_in_place()?)
+        self.parts.options.has_automatic_bump && is_intact && is_alone && inspection.markers.has_notified_in_place
     }
 
     /// Records that `--force-new-cluster` was refused, and retries until that record is durable. After an exit without
@@ -148,7 +148,7 @@ impl Start<'_> {
 }
 
 /// Returns whether the data has opened whole, and no corruption is on record.
-fn is_intact(data: &DataDir, inspection: &Inspection) -> bool {
+fn is_intact(inspection: &Inspection) -> bool {
     let has_opened_intact = matches!(inspection.directory, Directory::Intact(_) | Directory::Moved(_));
-    has_opened_intact && !data.dir.has(Marker::Corrupt)
+    has_opened_intact && inspection.markers.corruption.is_none()
 }

@@ -1,6 +1,4 @@
-//! Finds the state of the data directory, by its markers and by opening it.
-//!
-//! A *marker* is a small file in which a process records a fact for the next start, such as an unfinished restore.
+//! Finds the state of the data directory: reads its markers, opens its data, and has [`classify`] judge both.
 
 use std::io::{self, Write as _};
 
@@ -15,13 +13,12 @@ use parking_lot::Mutex;
 use super::forced::warn_of_ignored_flag;
 use super::{StartParts, role};
 use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known_peers, make_dir};
-use crate::dropped::Dropped;
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
 use crate::open::{self, DataDir};
-use crate::plan::{Directory, ForceFlag, ForcedRole, OwnData, WaitReason};
+use crate::plan::{Content, Directory, ForceFlag, ForcedRole, Markers, OpeningFlags, OwnData, WaitReason, classify};
 use crate::takeover::{self, DataLocation};
-use crate::{discovery, force, hashes, restore, second_cluster};
+use crate::{discovery, hashes, restore};
 
 /// Set while the data directory is being opened. Some corruption makes the engine panic, which then becomes an error
 /// message.
@@ -37,6 +34,7 @@ pub struct Opened {
 /// The result of one inspection of the data directory.
 pub(super) struct Inspection {
     pub(super) directory: Directory,
+    pub(super) markers: Markers,
     /// The flags, with the directory that has the files, and with the members that discovery has found.
     pub(super) config: Config,
     /// The data, if it is intact and has not been closed.
@@ -44,7 +42,6 @@ pub(super) struct Inspection {
     pub(super) summary: Option<DataSummary>,
     /// The other members that are standbys.
     pub(super) standbys: Vec<Member>,
-    pub(super) force_flag: ForceFlag,
     pub(super) forced_role: ForcedRole,
     /// The other one of two voters. It is looked for only if the data is intact, and the flag is spent.
     pub(super) partner: Option<MemberId>,
@@ -65,11 +62,11 @@ impl Inspection {
     pub(super) fn new(parts: &StartParts<'_>, earlier: Option<&Directory>) -> Result<Self> {
         let mut inspection = Self {
             directory: Directory::Empty { has_agreed: false },
+            markers: Markers::default(),
             config: parts.config.clone(),
             opened: None,
             summary: None,
             standbys: Vec::new(),
-            force_flag: ForceFlag::New,
             forced_role: ForcedRole::Alone,
             partner: None,
             are_flags_checked: matches!(earlier, Some(Directory::Empty { .. })),
@@ -77,10 +74,19 @@ impl Inspection {
             listing: None,
         };
 
-        inspection.directory = match inspection.find_state(parts) {
-            Ok(directory) => directory,
-            Err(error) => state_after_error(&inspection.config, error, earlier)?,
+        let content = match inspection.read_directory(parts) {
+            Ok(content) => content,
+            Err(error) => {
+                let content = content_after_error(error, earlier)?;
+                // The error may have come before the markers were read.
+                let force_flag = inspection.markers.force_flag;
+                inspection.markers =
+                    Markers { force_flag, ..MemberDir::of(&inspection.config).markers_despite_errors() };
+                content
+            }
         };
+        inspection.directory = classify(&inspection.markers, inspection.opening_flags(), content);
+
         if inspection.opened.is_none() {
             inspection.close();
         }
@@ -88,17 +94,21 @@ impl Inspection {
         Ok(inspection)
     }
 
+    fn opening_flags(&self) -> OpeningFlags {
+        OpeningFlags { is_forced: self.config.cluster.force_new, restores: self.config.restore.is_some() }
+    }
+
     /// Lets a spent `--force-new-cluster` count for this start after all, if the member is one of two voters. Warns if
     /// the flag stays ignored.
     fn reconsider_force_flag(&mut self) {
-        if !matches!(self.force_flag, ForceFlag::Spent | ForceFlag::Void) {
+        if !matches!(self.markers.force_flag, ForceFlag::Spent | ForceFlag::Void) {
             return;
         }
         if let (Directory::Intact(_) | Directory::Moved(_), Some(opened)) = (&self.directory, &self.opened) {
-            self.partner = role::partner(&opened.data);
+            self.partner = role::partner(&opened.data, &self.markers);
         }
 
-        if self.force_flag.is_ignored(self.partner) {
+        if self.markers.force_flag.is_ignored(self.partner) {
             warn_of_ignored_flag(&MemberDir::of(&self.config));
         } else {
             self.config.cluster.force_new = true;
@@ -118,11 +128,12 @@ impl Inspection {
     /// Returns the peer URLs of the other site, which may have become the cluster. That site has the standbys, or after
     /// a failover the former voters. There are none unless the data is open.
     pub(super) fn other_site_urls(&self) -> Vec<Url> {
-        let Some(Opened { data, .. }) = &self.opened else { return Vec::new() };
-        let former_members = force::failed_over_from(&data.dir);
+        if self.opened.is_none() {
+            return Vec::new();
+        }
 
         let mut urls = Vec::new();
-        for member in self.standbys.iter().chain(&former_members) {
+        for member in self.standbys.iter().chain(&self.markers.failed_over_from) {
             urls.extend(member.peer_urls.iter().filter_map(|text| Url::parse(text).ok()));
         }
         urls
@@ -146,9 +157,9 @@ impl Inspection {
         !self.is_outdated && self.has_same_files()
     }
 
-    /// Locks the data directory, and returns its state. Removes what an interrupted download or restore has left. If
-    /// the markers allow it and there is data, opens that data.
-    fn find_state(&mut self, parts: &StartParts<'_>) -> Result<Directory> {
+    /// Locks the data directory, and reads its markers. If they allow it and there is data, opens that data. Removes
+    /// what an interrupted download or restore has left.
+    fn read_directory(&mut self, parts: &StartParts<'_>) -> Result<Content> {
         // A member that has no data open takes whichever volume is mounted now.
         MemberDir::unpin(&self.config)?;
         MemberDir::pin_data(&self.config)?;
@@ -168,21 +179,19 @@ impl Inspection {
         dir.check_wal_is_not_elsewhere()?;
         dir.discard_download()?;
 
-        let is_forced = self.read_force_flag(&dir)?;
-        location.config.cluster.force_new = is_forced;
-        if let Some(marked) = marked_state(&dir)? {
-            if !is_forced {
-                return Ok(marked);
-            }
-            // With --force-new-cluster no other member has the data, so it is opened in spite of the marker.
-            if let Directory::Corrupt { finding, .. } = marked {
-                warn!("the data is corrupt, but --force-new-cluster opens it anyway", corruption = finding);
-            }
+        self.read_markers(&dir)?;
+        let flags = self.opening_flags();
+        location.config.cluster.force_new = flags.is_forced;
+        if self.markers.forbid_opening(flags) {
+            return Ok(Content::Unopened);
+        }
+        if let Some(finding) = &self.markers.corruption {
+            warn!("the data is corrupt, but --force-new-cluster opens it anyway", corruption = finding);
         }
 
         self.config = discovery::with_members(&self.config)?;
-        if let Some(without_data) = self.state_without_data(&dir)? {
-            return Ok(without_data);
+        if !self.has_data_to_open(&dir)? {
+            return Ok(Content::Nothing);
         }
         dir.warn_of_unknown_files()?;
 
@@ -191,52 +200,61 @@ impl Inspection {
         *OPENING.lock() = None;
         let data = opened?;
 
-        let own = self.read_own_data(parts, &data)?;
+        let own = self.read_own_data(parts, &data);
+        let has_moved = data.has_moved(&self.config);
         if data.members.was_removed(own.member) {
-            return Ok(Directory::Removed(own));
+            return Ok(Content::Data { own, is_removed: true, has_moved });
         }
-        if !is_forced {
+        if !flags.is_forced {
             hashes::check_at_start(&self.config, &data, flags::request_timeout(&self.config))?;
         }
 
-        let conflict = dir.conflict()?;
-        if conflict.is_some() {
+        if self.markers.conflict.is_some() {
             // A salvage would take a received Raft snapshot for the newer store.
             dir.retire_other_stores(&data.store_name)?;
         }
-        let has_moved = data.has_moved(&self.config);
         self.opened = Some(Opened { location, data });
-
-        if dir.has(Marker::Forcing) {
-            return Ok(Directory::ForceInterrupted(own));
-        }
-        if dir.dropped()? == Some(Dropped::Excluded) {
-            return Ok(Directory::Dropped(own));
-        }
-        if let Some(conflict) = conflict {
-            return Ok(Directory::InConflict(own, conflict));
-        }
-        Ok(if has_moved { Directory::Moved(own) } else { Directory::Intact(own) })
+        Ok(Content::Data { own, is_removed: false, has_moved })
     }
 
-    /// Returns the state of a directory that is empty, or has only an interrupted restore. Returns `None` if it has
-    /// data to open. If the flags name a source, the files of an interrupted restore are removed first.
+    /// Reads the markers, and clears `--force-new-cluster` in the configuration if they show that it is spent. A start
+    /// without the flag first deletes the flag's record.
+    fn read_markers(&mut self, dir: &MemberDir) -> Result<()> {
+        if !self.config.cluster.force_new {
+            dir.set_force_flag(ForceFlag::New)?;
+        }
+
+        self.markers = dir.markers()?;
+        if self.markers.force_flag.is_ignored(None) {
+            self.config.cluster.force_new = false;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the directory has a store or a WAL that is not left from an interrupted restore. If the flags
+    /// name a source, the files of such a restore are removed.
     ///
     /// # Errors
     /// A [`CorruptionError`] if the flags ask for a restore, and the directory has a member's WAL but no store.
-    fn state_without_data(&self, dir: &MemberDir) -> Result<Option<Directory>> {
-        restore::check_marker_is_current(dir)?;
-        if dir.has(Marker::Restoring) && self.config.restore.is_none() {
-            return Ok(Some(Directory::RestoreInterrupted));
+    fn has_data_to_open(&mut self, dir: &MemberDir) -> Result<bool> {
+        if self.markers.is_restoring {
+            restore::check_marker_is_current(dir)?;
+            if self.config.restore.is_none() {
+                return Ok(false);
+            }
+            dir.discard_restored_files()?;
         }
-        dir.discard_restored_files()?;
 
         let has_store = dir.has_store(&current::read(dir)?.store)?;
         if !has_store && !dir.has_wal()? {
             // The marker of a restore stays until the member has data, since this start may be interrupted too.
-            return Ok(Some(Directory::Empty { has_agreed: dir.has(Marker::Agreement) }));
+            return Ok(false);
         }
-        dir.remove(Marker::Restoring)?;
+        if self.markers.is_restoring {
+            // The WAL is that of a member which has started here since. The markers of the restored store are gone.
+            dir.remove(Marker::Restoring)?;
+            self.markers = dir.markers()?;
+        }
 
         // A restore must not replace this WAL: the member has voted, and has acknowledged the entries in it.
         if !has_store && self.config.restore.is_some() && dir.has_used_wal()? {
@@ -248,74 +266,42 @@ impl Inspection {
             );
             return Err(CorruptionError(finding).into());
         }
-        Ok(None)
+        Ok(true)
     }
 
     /// Returns what the open data says about this member. Also records the standbys, the member's role in a forced
     /// start, and the summary of the data in this inspection.
-    fn read_own_data(&mut self, parts: &StartParts<'_>, data: &DataDir) -> Result<OwnData> {
+    fn read_own_data(&mut self, parts: &StartParts<'_>, data: &DataDir) -> OwnData {
         let member = data.identity.member_id;
         self.standbys = role::standbys(data);
         self.standbys.retain(|standby| standby.id != member);
-        self.forced_role = role::forced_role(&self.config, parts.options, data)?;
+        self.forced_role = role::forced_role(&self.config, parts.options, data, &self.markers);
 
         let standbys = self.standbys.iter().map(|standby| standby.id).collect();
         let own = OwnData { member, history: data.history(), standbys };
         self.summary = Some(data.summary());
-        Ok(own)
-    }
-
-    /// Reads what became of `--force-new-cluster` in earlier starts, and returns whether the flag counts for this one.
-    /// A spent one does not count while the data is opened. A start without the flag deletes the record.
-    fn read_force_flag(&mut self, dir: &MemberDir) -> Result<bool> {
-        if !self.config.cluster.force_new {
-            dir.set_force_flag(ForceFlag::New)?;
-        }
-
-        self.force_flag = dir.force_flag()?;
-        if self.force_flag.is_ignored(None) {
-            self.config.cluster.force_new = false;
-        }
-        Ok(self.config.cluster.force_new)
+        own
     }
 }
 
-/// Returns the state, corrupt or unreadable, of a directory whose inspection has failed with `error`. `earlier` is the
+/// Returns the content, corrupt or unreadable, of a directory whose inspection has failed with `error`. `earlier` is the
 /// result of the previous inspection, by which read errors in a row are counted.
 ///
 /// # Errors
 /// `error` itself, if it shows no fault of the data.
-fn state_after_error(config: &Config, error: anyhow::Error, earlier: Option<&Directory>) -> Result<Directory> {
+fn content_after_error(error: anyhow::Error, earlier: Option<&Directory>) -> Result<Content> {
     let finding = format!("{error:#}");
-    let history = known_peers::last_history(&MemberDir::of(config));
-
     match fault_of(&error) {
-        Some(Fault::Corruption) => Ok(Directory::Corrupt { finding, history }),
+        Some(Fault::Corruption) => Ok(Content::Corrupt { finding }),
         Some(Fault::ReadError) => {
             let attempts = match earlier {
                 Some(Directory::Unreadable { attempts, .. }) => attempts.saturating_add(1),
                 _ => 1,
             };
-            Ok(Directory::Unreadable { finding, history, attempts })
+            Ok(Content::Unreadable { finding, attempts })
         }
         None => Err(error),
     }
-}
-
-/// Returns the state that an earlier process has recorded in a marker: an unfinished rebuild, corruption, or a second
-/// cluster. Returns `None` if there is no such marker.
-fn marked_state(dir: &MemberDir) -> Result<Option<Directory>> {
-    if let Some(identity) = dir.unfinished_rebuild()? {
-        return Ok(Some(Directory::Replaced(identity)));
-    }
-    if let Some(text) = dir.read(Marker::Corrupt)? {
-        let finding = format!("{}: {}", dir.marker_path(Marker::Corrupt).display(), text.trim());
-        return Ok(Some(Directory::Corrupt { finding, history: known_peers::last_history(dir) }));
-    }
-    if let Some(finding) = second_cluster::finding(dir)? {
-        return Ok(Some(Directory::SecondCluster { finding }));
-    }
-    Ok(None)
 }
 
 /// Marks the data directory as corrupt if `error` shows corruption, and if other members exist to rebuild it from. The

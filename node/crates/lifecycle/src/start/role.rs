@@ -1,37 +1,26 @@
 //! Reads the roles of the members from a data directory. After a crash, only the WAL may have them.
 
-use anyhow::Result;
 use kuorum_config::{Config, Options, Url};
 use kuorum_member::flags::{is_same_address, url_texts};
 use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::Command;
 use kuorum_wal::EntryKind;
 
-use crate::dir::Marker;
-use crate::dropped::Dropped;
 use crate::force::add_logged_members;
 use crate::open::DataDir;
-use crate::plan::ForcedRole;
+use crate::plan::{ForcedRole, Markers, Seat};
 
 /// Returns the role that the member with this data has in a start with `--force-new-cluster`.
-pub(super) fn forced_role(config: &Config, options: &Options, data: &DataDir) -> Result<ForcedRole> {
+pub(super) fn forced_role(config: &Config, options: &Options, data: &DataDir, markers: &Markers) -> ForcedRole {
     let members = logged_members(data);
-    if let Some(own) = members.iter().find(|member| member.id == data.identity.member_id) {
-        if is_copy(config, own) {
-            return Ok(ForcedRole::Copy);
-        }
-        if data.members.is_standby(own.id) || (own.is_learner && standbys(data).contains(own)) {
-            return Ok(ForcedRole::Standby);
-        }
-    }
+    let mut seat =
+        Seat { is_copy: false, is_standby: options.is_standby && markers.was_standby, has_others: members.len() > 1 };
 
-    if options.is_standby && data.dir.has(Marker::Standby) {
-        return Ok(ForcedRole::Standby);
+    if let Some(own) = members.iter().find(|member| member.id == data.identity.member_id) {
+        seat.is_copy = is_copy(config, own);
+        seat.is_standby |= data.members.is_standby(own.id) || (own.is_learner && standbys(data).contains(own));
     }
-    if data.dir.dropped()? == Some(Dropped::Excluded) {
-        return Ok(ForcedRole::Excluded);
-    }
-    Ok(if members.len() > 1 { ForcedRole::Member } else { ForcedRole::Alone })
+    ForcedRole::of(seat, markers)
 }
 
 /// Returns whether this process runs on a copy of the data of `own`: none of that member's peer URLs leads here, so the
@@ -54,9 +43,9 @@ fn is_copy(config: &Config, own: &Member) -> bool {
 }
 
 /// Returns the other voter, if the member with this data is one of exactly two, and no forced start has dropped it.
-pub(super) fn partner(data: &DataDir) -> Option<MemberId> {
+pub(super) fn partner(data: &DataDir, markers: &Markers) -> Option<MemberId> {
     let own = data.identity.member_id;
-    if data.dir.has(Marker::Dropped) {
+    if markers.dropped.is_some() {
         return None;
     }
 

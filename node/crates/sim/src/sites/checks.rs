@@ -20,14 +20,14 @@ impl Sites {
             for other in self.numbers().filter(|other| self.are_linked(number, *other)) {
                 let Some(theirs) = self.serving(other) else { continue };
                 is_replaced |= self.logs[theirs.log].replaces.contains(&data.log);
-                let votes = theirs.role() != ForcedRole::Standby;
+                let votes = !theirs.is_standby();
                 is_counted_on |= votes
                     && self.has_quorum(other)
                     && theirs.seats.iter().any(|seat| seat.id == data.id)
                     && theirs.log == data.log;
             }
             let acknowledges = self.has_quorum(number);
-            let is_excluded = data.is_excluded();
+            let is_excluded = self.machines[number].is_excluded();
 
             let machine = &mut self.machines[number];
             machine.replaced_ms = if is_replaced && acknowledges { machine.replaced_ms + STEP_MS } else { 0 };
@@ -123,7 +123,7 @@ impl Sites {
     pub(super) fn replaced_by(&self, number: usize) -> Vec<usize> {
         let data = self.data(number);
         let known = self.machines[number].known_logs.iter().copied();
-        match data.role() {
+        match self.machines[number].role() {
             ForcedRole::Standby => vec![data.log],
             ForcedRole::Excluded => known.filter(|log| self.logs[*log].history.forced_out.contains(&data.id)).collect(),
             ForcedRole::Alone | ForcedRole::Copy | ForcedRole::Member => Vec::new(),

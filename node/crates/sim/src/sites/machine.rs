@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_lifecycle::dropped::{self, Dropped, Side};
 use kuorum_lifecycle::plan::{
-    self, Backups, Caller, ClusterView, Directory, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, InitialSlot,
-    MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, fencing, high_water_of,
+    self, Backups, Caller, ClusterView, Content, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, InitialSlot,
+    Markers, MembershipStatus, OpeningFlags, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, fencing,
+    high_water_of,
 };
 use kuorum_member::high_water::HighWater;
 use kuorum_member::history::History;
@@ -29,8 +30,7 @@ pub(super) struct Machine {
     /// `--force-new-cluster --notify-clients`.
     pub(super) has_force_flags: bool,
     pub(super) data: Option<Data>,
-    pub(super) force_flag: ForceFlag,
-    pub(super) high_water: HighWater,
+    pub(super) markers: Markers,
     /// Only the checks know the rest. This is whether an operator's order to force it is still open.
     pub(super) is_ordered: bool,
     pub(super) known_logs: BTreeSet<usize>,
@@ -55,9 +55,38 @@ pub(super) struct Data {
     pub(super) revision: i64,
     pub(super) seats: Vec<Seat>,
     pub(super) history: History,
-    pub(super) dropped: Option<Dropped>,
     /// The machines of the former voters.
     pub(super) failed_over_from: Vec<usize>,
+}
+
+impl Machine {
+    pub(super) fn role(&self) -> ForcedRole {
+        let Some(data) = &self.data else { return ForcedRole::Alone };
+        let seat = plan::Seat { is_copy: false, is_standby: data.is_standby(), has_others: data.seats.len() > 1 };
+        ForcedRole::of(seat, &self.markers)
+    }
+
+    /// The other one of two voters.
+    fn partner(&self) -> Option<MemberId> {
+        let data = self.data.as_ref()?;
+        let is_one_of_two = voters(&data.seats) == 2 && !data.is_standby() && self.markers.dropped.is_none();
+        let other = data.seats.iter().find(|seat| !seat.is_standby && seat.id != data.id);
+        other.filter(|_| is_one_of_two).map(|seat| seat.id)
+    }
+
+    pub(super) fn is_excluded(&self) -> bool {
+        self.markers.dropped == Some(Dropped::Excluded)
+    }
+
+    /// Records what became of the force flags. Only flags that are used have notified the clients.
+    pub(super) fn set_force_flag(&mut self, flag: ForceFlag) {
+        self.markers.force_flag = flag;
+        self.markers.has_notified_in_place = flag == ForceFlag::Used;
+    }
+
+    pub(super) fn spend_force_flag(&mut self) {
+        self.set_force_flag(self.markers.force_flag.spent());
+    }
 }
 
 impl Data {
@@ -66,25 +95,8 @@ impl Data {
         OwnData { member: self.id, history: self.history.clone(), standbys: standbys.map(|seat| seat.id).collect() }
     }
 
-    pub(super) fn role(&self) -> ForcedRole {
-        if self.seats.iter().any(|seat| seat.id == self.id && seat.is_standby) {
-            return ForcedRole::Standby;
-        }
-        if self.is_excluded() {
-            return ForcedRole::Excluded;
-        }
-        if self.seats.len() > 1 { ForcedRole::Member } else { ForcedRole::Alone }
-    }
-
-    /// The other one of two voters.
-    fn partner(&self) -> Option<MemberId> {
-        let is_one_of_two = voters(&self.seats) == 2 && self.role() == ForcedRole::Member && self.dropped.is_none();
-        let other = self.seats.iter().find(|seat| !seat.is_standby && seat.id != self.id);
-        other.filter(|_| is_one_of_two).map(|seat| seat.id)
-    }
-
-    pub(super) fn is_excluded(&self) -> bool {
-        self.dropped == Some(Dropped::Excluded)
+    pub(super) fn is_standby(&self) -> bool {
+        self.seats.iter().any(|seat| seat.id == self.id && seat.is_standby)
     }
 
     pub(super) fn lists(&self, machine: usize) -> bool {
@@ -108,14 +120,14 @@ impl Sites {
                 machine.stage = Stage::Starting;
                 machine.start_ms = self.now_ms;
                 if !machine.has_force_flags {
-                    machine.force_flag = ForceFlag::New;
+                    machine.set_force_flag(ForceFlag::New);
                 }
                 self.start(number)
             }
             Stage::Starting => self.start(number),
             Stage::Serving => {
                 if machine.data.as_ref().is_some_and(|data| data.seats.len() > 1) {
-                    machine.force_flag = machine.force_flag.spent();
+                    machine.spend_force_flag();
                 }
                 self.watch_membership(number)
             }
@@ -134,7 +146,7 @@ impl Sites {
             Plan::RecordDrop => self.exclude(number)?,
             Plan::RefuseForce(wait_reason) => {
                 self.note(format_args!("machine {number} is refused: {wait_reason:?}"));
-                self.machines[number].force_flag = ForceFlag::Refused;
+                self.machines[number].set_force_flag(ForceFlag::Refused);
                 self.machines[number].is_ordered = false;
                 self.stop(number, RESTART_MS);
             }
@@ -156,16 +168,18 @@ impl Sites {
 
     fn plan(&self, number: usize, peers: &[Peer]) -> Plan {
         let machine = &self.machines[number];
-        let directory = match &machine.data {
-            None => Directory::Empty { has_agreed: false },
-            Some(data) if data.is_excluded() => Directory::Dropped(data.own()),
-            Some(data) => Directory::Intact(data.own()),
+        let force_flag = machine.markers.force_flag;
+        let content = match &machine.data {
+            Some(data) => Content::Data { own: data.own(), is_removed: false, has_moved: false },
+            None => Content::Nothing,
         };
-        let partner = machine.data.as_ref().and_then(Data::partner);
+        let is_forced = machine.has_force_flags && !force_flag.is_ignored(None);
+        let directory = plan::classify(&machine.markers, OpeningFlags { is_forced, restores: false }, content);
+        let partner = machine.partner();
         let flags = Flags {
             auto_join: true,
             rebuild_if_damaged: false,
-            force_new: machine.has_force_flags && !machine.force_flag.is_ignored(partner),
+            force_new: machine.has_force_flags && !force_flag.is_ignored(partner),
             joins_existing: true,
             restores: false,
             restores_backups: false,
@@ -179,8 +193,8 @@ impl Sites {
             Some(Caller { member, peer_urls: vec![from.to_string()], silent_ms: self.now_ms - at_ms })
         };
         let force = ForceAttempt {
-            flag: machine.force_flag,
-            role: machine.data.as_ref().map(Data::role).unwrap_or_default(),
+            flag: force_flag,
+            role: machine.role(),
             partner,
             listened_ms: self.now_ms - machine.start_ms,
             callers: machine.calls.iter().filter_map(caller).collect(),
@@ -218,8 +232,8 @@ impl Sites {
                 revision: Some(data.revision),
                 peer_urls: Vec::new(),
             }),
-            Some(data) if machine.stage == Stage::Starting && data.is_excluded() && data.lists(asker) => {
-                PeerAnswer::Holding(data.history.cluster, machine.high_water)
+            Some(data) if machine.stage == Stage::Starting && machine.is_excluded() && data.lists(asker) => {
+                PeerAnswer::Holding(data.history.cluster, machine.markers.high_water)
             }
             Some(_) | None => PeerAnswer::Silent(String::new()),
         }
@@ -229,7 +243,7 @@ impl Sites {
         let reached = self.numbers().filter(|other| self.can_dial(number, *other));
         let logs = Vec::from_iter(reached.filter_map(|other| Some(self.serving(other)?.log)));
         let machine = &mut self.machines[number];
-        machine.high_water = machine.high_water.merge(high_water_of(peers));
+        machine.markers.high_water = machine.markers.high_water.merge(high_water_of(peers));
         machine
             .known_logs
             .extend(logs.into_iter().filter(|log| machine.data.as_ref().is_none_or(|data| data.log != *log)));
@@ -239,14 +253,14 @@ impl Sites {
         self.check_no_quorum_was_missed(number)?;
         let mut data = self.data(number).clone();
         let machine = &self.machines[number];
-        let (own, role) = (data.own(), data.role());
-        let is_repetition = machine.force_flag == ForceFlag::Used;
+        let (own, role) = (data.own(), machine.role());
+        let is_repetition = machine.markers.force_flag == ForceFlag::Used;
         let bump = ForcedBump {
             revision: data.revision,
-            highest_known: machine.high_water.revision.max(self.highest_backed_up()),
+            highest_known: machine.markers.high_water.revision.max(self.highest_backed_up()),
             role,
             has_standby: !own.standbys.is_empty(),
-            was_dropped: data.dropped.is_some(),
+            was_dropped: machine.markers.dropped.is_some(),
             is_repetition,
         };
         if bump.revisions() == 0 {
@@ -259,15 +273,15 @@ impl Sites {
             data.history.removed.push(seat.id);
             data.failed_over_from.extend((role == ForcedRole::Standby).then_some(seat.machine));
         }
-        data.history.last_force = role.forced_start(machine.force_flag, &own, machine.high_water, self.now_ms);
+        data.history.last_force =
+            role.forced_start(machine.markers.force_flag, &own, machine.markers.high_water, self.now_ms);
         data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
         data.revision += bump.revisions().cast_signed();
-        data.dropped = None;
 
         let mut log = Log::new(data.seats.clone(), data.history.clone(), data.revision);
         log.is_ordered = machine.is_ordered || role == ForcedRole::Alone;
         log.replaces = self.replaced_by(number);
-        if machine.force_flag == ForceFlag::Spent {
+        if machine.markers.force_flag == ForceFlag::Spent {
             self.check_may_repeat(number)?;
             // It continues the forced start before it.
             let earlier = &self.logs[data.log];
@@ -280,10 +294,13 @@ impl Sites {
         self.note(format_args!("machine {number} is forced as {role:?}: log {}, revision {}", data.log, data.revision));
 
         let machine = &mut self.machines[number];
-        machine.high_water =
-            machine.high_water.merge(HighWater { revision: data.revision, generation: data.history.generation() });
+        machine.markers.high_water = machine
+            .markers
+            .high_water
+            .merge(HighWater { revision: data.revision, generation: data.history.generation() });
         machine.data = Some(data);
-        machine.force_flag = ForceFlag::Used;
+        machine.markers.dropped = None;
+        machine.set_force_flag(ForceFlag::Used);
         machine.is_ordered = false;
         machine.stage = Stage::Serving;
         Ok(())
@@ -294,7 +311,7 @@ impl Sites {
         for other in self.numbers() {
             let is_dialled = data.lists(other) || data.failed_over_from.contains(&other);
             let listens = self.machines[other].stage == Stage::Starting && self.can_dial(number, other);
-            if is_dialled && listens && data.role() != ForcedRole::Standby {
+            if is_dialled && listens && !data.is_standby() {
                 self.machines[other].calls.insert(number, self.now_ms);
             }
         }
@@ -316,7 +333,7 @@ impl Sites {
             if fencing::is_fenced(&self.data(other).own(), Some(data.id), &data.history) {
                 self.note(format_args!("machine {other} gets a notice"));
                 let told = HighWater { revision: data.revision, generation: data.history.generation() };
-                self.machines[other].high_water = self.machines[other].high_water.merge(told);
+                self.machines[other].markers.high_water = self.machines[other].markers.high_water.merge(told);
                 self.machines[other].known_logs.insert(data.log);
                 self.note_drop(other, &MembershipStatus::Fenced)?;
             }
@@ -332,7 +349,7 @@ impl Sites {
             connected_voters: if has_quorum { voters(&data.seats) } else { 1 },
             leaderless_ms: has_quorum.then_some(0),
             is_fenced: *membership == MembershipStatus::Fenced,
-            has_served_on: data.dropped.is_some(),
+            has_served_on: self.machines[number].markers.dropped.is_some(),
         };
         match dropped::decide(side) {
             Dropped::Serving => self.record_drop(number, Dropped::Serving),
@@ -351,8 +368,8 @@ impl Sites {
 
     fn record_drop(&mut self, number: usize, dropped: Dropped) {
         let machine = &mut self.machines[number];
-        machine.force_flag = machine.force_flag.spent();
-        machine.data.as_mut().expect("a dropped member has data").dropped = Some(dropped);
+        machine.spend_force_flag();
+        machine.markers.dropped = Some(dropped);
     }
 
     pub(super) fn data(&self, number: usize) -> &Data {

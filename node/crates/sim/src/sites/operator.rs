@@ -40,7 +40,7 @@ impl Sites {
         self.stop(number, 0);
         let machine = &mut self.machines[number];
         machine.has_force_flags = true;
-        machine.force_flag = ForceFlag::New;
+        machine.set_force_flag(ForceFlag::New);
         machine.is_ordered = true;
     }
 
@@ -93,7 +93,7 @@ impl Sites {
         }
         self.note(format_args!("the operator rebuilds machine {number}"));
         if self.machines[number].has_force_flags {
-            self.machines[number].force_flag = ForceFlag::Void;
+            self.machines[number].set_force_flag(ForceFlag::Void);
         }
         self.join(number, log);
     }
@@ -113,19 +113,19 @@ impl Sites {
             revision: *revision,
             seats: seats.clone(),
             history: history.clone(),
-            dropped: None,
             failed_over_from: Vec::new(),
         };
         // The members that have committed the addition know of it.
         for member in self.logs[log].connected.clone() {
             if let Some(known) = self.machines[member].data.as_mut().filter(|known| known.log == log) {
                 known.seats.clone_from(&data.seats);
-                self.machines[member].force_flag = self.machines[member].force_flag.spent();
+                self.machines[member].spend_force_flag();
             }
         }
         let machine = &mut self.machines[number];
         machine.data = Some(data);
-        machine.force_flag = machine.force_flag.after_rebuild();
+        machine.markers.dropped = None;
+        machine.set_force_flag(machine.markers.force_flag.after_rebuild());
         self.stop(number, RESTART_MS);
     }
 }

@@ -37,7 +37,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crossbeam_channel::Receiver;
-use kuorum_lifecycle::plan::WaitReason;
+use kuorum_lifecycle::plan::{Markers, WaitReason};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_raft::transport::handshake::RefusalReason;
 use kuorum_state::admission::Admitted;
@@ -249,7 +249,7 @@ impl World {
 
     pub(super) fn mark_conflict(&mut self, id: u64, conflict: LogConflict) {
         if let Some(number) = self.machine_of(id) {
-            self.serving_data(number).conflict = Some(conflict);
+            self.markers(number).conflict = Some(conflict);
         }
     }
 
@@ -361,6 +361,10 @@ impl World {
 
     fn serving_data(&mut self, number: usize) -> &mut Data {
         self.machine(number).volume.data.as_mut().expect("a member runs on its data")
+    }
+
+    fn markers(&mut self, number: usize) -> &mut Markers {
+        &mut self.machine(number).volume.markers
     }
 
     /// The process, unless it is paused.

@@ -3,7 +3,7 @@
 //! With `--auto-join` and an intact quorum nobody helps. Otherwise an operator does, who knows only what members
 //! report. So members that differ in silence stay so, and fail the run.
 
-use kuorum_lifecycle::plan::WaitReason;
+use kuorum_lifecycle::plan::{Rebuilding, WaitReason};
 use kuorum_lifecycle::replacement::quorum;
 use kuorum_state::cluster::Member;
 
@@ -78,8 +78,7 @@ impl World {
             return false;
         }
         let intact = |number: usize| {
-            let is_replaced =
-                matches!(self.recovery.machines[number].volume.rebuilding, super::volume::Rebuilding::Added(_));
+            let is_replaced = matches!(self.recovery.machines[number].volume.markers.rebuilding, Rebuilding::Added(_));
             let data = self.data_at(number).filter(|data| !data.is_corrupt && !data.is_rolled_back && !is_replaced);
             let data = data.filter(|_| self.corrupt_version(number).is_none())?;
             let members = self.process_at(number).map(|process| process.members().list());

@@ -3,7 +3,7 @@
 use kuorum_lifecycle::called::Called;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-use super::{World, initial_member, name, urls};
+use super::{Machine, World, initial_member, name, urls};
 use crate::checker::Violation;
 
 /// The ids of the cluster of one that a machine would found.
@@ -15,9 +15,9 @@ pub(super) fn lone_identity(number: usize) -> MemberIdentity {
 impl World {
     /// Whether a machine knows no peer: its flags name none, and its volume remembers none.
     pub(super) fn knows_no_peer(&self, number: usize) -> bool {
-        let remembers_none =
-            self.data_at(number).is_none_or(|data| data.identity == lone_identity(number) && !data.is_second_cluster);
-        self.recovery.machines[number].names_only_itself && remembers_none
+        let Machine { names_only_itself, volume, .. } = &self.recovery.machines[number];
+        let is_lone = volume.data.as_ref().is_none_or(|data| data.identity == lone_identity(number));
+        *names_only_itself && is_lone && volume.markers.second_cluster.is_none()
     }
 
     /// Does what `LoneBootstrap` does with the calls of running members. Returns whether the member must exit.
@@ -49,7 +49,7 @@ impl World {
                 initial_member(number)
             ));
         }
-        self.serving_data(number).is_second_cluster = is_found;
+        self.markers(number).second_cluster = is_found.then(|| "a second cluster".to_owned());
         Ok(is_found)
     }
 }

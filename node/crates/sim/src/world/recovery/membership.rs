@@ -70,7 +70,7 @@ impl World {
 
     /// Does what `MembershipWatch` does when a member learns that it was dropped. Returns whether it leaves Raft.
     pub(super) fn learn_drop(&mut self, number: usize) -> Result<bool, Violation> {
-        if self.serving_data(number).dropped.is_some() {
+        if self.markers(number).dropped.is_some() {
             return Ok(false);
         }
         let mut voters = self.serving_process(number).members().list();
@@ -85,7 +85,7 @@ impl World {
             is_fenced: false,
             has_served_on: false,
         });
-        self.serving_data(number).dropped = Some(decision);
+        self.markers(number).dropped = Some(decision);
         let is_minority = connected_voters < quorum(voters.len());
         match decision {
             Dropped::Serving if is_minority => {

@@ -2,11 +2,11 @@
 
 use kuorum_lifecycle::advice::{self, Advice, Step, Survivor};
 use kuorum_lifecycle::divergence::UNKNOWN_MEMBER;
-use kuorum_lifecycle::plan::{DirNames, WaitReason};
+use kuorum_lifecycle::plan::{DirNames, Markers, WaitReason};
 use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_state::cluster::ClusterId;
 
-use super::volume::{self, Backup, Rebuilding};
+use super::volume::{self, Backup};
 use super::{BackupTarget, Mode, Order, Stage, World, name, urls};
 use crate::member::ProcessEnd;
 
@@ -203,7 +203,7 @@ impl World {
         (self.recovery.restore_from, self.recovery.last_id) = (source, self.recovery.last_id + 1);
         for machine in &mut self.recovery.machines {
             self.recovery.archive.extend(machine.volume.data.take());
-            (machine.volume.has_agreed, machine.volume.rebuilding) = (false, Rebuilding::No);
+            machine.volume.markers = Markers::default();
         }
     }
 

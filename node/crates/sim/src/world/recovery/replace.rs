@@ -1,6 +1,6 @@
 //! A machine asks a running member for a new id, and that member proposes the steps of [`Replacement`].
 
-use kuorum_lifecycle::plan::{RebuildRequest, WaitReason};
+use kuorum_lifecycle::plan::{RebuildRequest, Rebuilding, WaitReason};
 use kuorum_lifecycle::replacement::{
     Presence, ReplaceWaitReason, Replacement, Request, RequestKind, Roster, Seat, Step,
 };
@@ -10,7 +10,6 @@ use kuorum_state::admission::Admitter;
 use kuorum_state::cluster::{Member, MemberChange, MemberId, MemberIdentity};
 use kuorum_state::refusal::Refusal;
 
-use super::volume::Rebuilding;
 use super::{Asked, World, initial_member, name, urls};
 use crate::checker::Violation;
 
@@ -45,7 +44,7 @@ impl World {
         }
         let peers = self.poll(number);
         if peers.iter().filter_map(|peer| peer.member()).any(|cluster| !cluster.lists_own_url) {
-            self.machine(number).volume.rebuilding = Rebuilding::Requested;
+            self.markers(number).rebuilding = Rebuilding::Requested;
         }
         self.machine(number).start.earlier_peers = Some(peers);
         self.request_place(number, &RebuildRequest::InPlace);
@@ -71,7 +70,7 @@ impl World {
             return self.block(number, WaitReason::NoLeader { answers: String::new() });
         }
         let server = self.random.pick(&servers);
-        let kind = match (request, self.machine(number).volume.rebuilding) {
+        let kind = match (request, self.markers(number).rebuilding) {
             (RebuildRequest::AsLearner { .. }, _) => RequestKind::Join,
             (RebuildRequest::InPlace, Rebuilding::No) => RequestKind::Rebuild,
             (RebuildRequest::InPlace, Rebuilding::Requested | Rebuilding::Added(_)) => RequestKind::RebuildAgain,
@@ -132,7 +131,7 @@ impl World {
             }
         };
         if asking.kind != RequestKind::Join {
-            self.machine(number).volume.rebuilding = Rebuilding::Requested;
+            self.markers(number).rebuilding = Rebuilding::Requested;
         }
         let asked = self.propose_at(server, Admitter::membership(change));
         self.machine(number).start.asking = Some(Asking { awaited, asked, ..asking });
@@ -140,7 +139,7 @@ impl World {
 
     fn record_new_id(&mut self, number: usize, server: usize, member_id: MemberId) {
         let cluster_id = self.serving_data(server).identity.cluster_id;
-        self.machine(number).volume.rebuilding = Rebuilding::Added(MemberIdentity { cluster_id, member_id });
+        self.markers(number).rebuilding = Rebuilding::Added(MemberIdentity { cluster_id, member_id });
         self.may_crash(number);
     }
 

@@ -177,7 +177,7 @@ impl World {
         let directory = DirectoryId { member, random: data.id };
         let is_any_absent = others.iter().any(|other| self.linked(number, other.id).is_none());
         if has_leader && !is_any_absent {
-            self.serving_data(number).dropped.take_if(|dropped| *dropped == Dropped::Serving);
+            self.markers(number).dropped.take_if(|dropped| *dropped == Dropped::Serving);
         }
         let polls = is_any_absent || !has_leader || !own.history.forced_out.is_empty();
         let membership = if polls { plan::membership(&own, &self.poll(number)) } else { MembershipStatus::Member };

@@ -1,10 +1,9 @@
 //! A starting machine: looks at its volume, asks [`plan::plan`], and executes the answer. It may crash after each step.
 
 use kuorum_lifecycle::dir::known_peers::history_to_inherit;
-use kuorum_lifecycle::dropped::Dropped;
 use kuorum_lifecycle::plan::{
-    self, Backups, ClusterView, Directory, Flags, ForceAttempt, FoundBackups, InitialSlot, OwnData, Peer, PeerAnswer,
-    Plan, Rebuild, Shortage, Situation, WaitReason,
+    self, Backups, ClusterView, Content, Directory, Flags, ForceAttempt, FoundBackups, InitialSlot, Markers,
+    OpeningFlags, OwnData, Peer, PeerAnswer, Plan, Rebuild, Rebuilding, Shortage, Situation, WaitReason,
 };
 use kuorum_lifecycle::{force, recovery};
 use kuorum_member::high_water::HighWater;
@@ -14,8 +13,8 @@ use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 use super::lone_bootstrap::lone_identity;
 use super::membership::check_stays_away;
 use super::replace::Asking;
-use super::volume::{Data, Rebuilding, SetAside};
-use super::{BackupTarget, Lineage, Mode, Order, Stage, World, initial_member, urls};
+use super::volume::{Data, SetAside};
+use super::{BackupTarget, Lineage, Machine, Mode, Order, Stage, World, initial_member, urls};
 use crate::checker::Violation;
 use crate::member::{MemberFiles, ProcessEnd, SimMember, identity};
 use crate::snapshots;
@@ -51,8 +50,8 @@ impl World {
         if let Some(asking) = self.machine(number).start.asking.take() {
             return self.continue_request(number, asking);
         }
-        let directory = self.inspect(number);
         let flags = self.flags(number);
+        let directory = self.inspect(number, &flags);
         if self.machine(number).order == Some(Order::Rebuild) && !matches!(directory, Directory::Replaced(_)) {
             self.rebuild_on_command(number);
             return Ok(());
@@ -99,12 +98,12 @@ impl World {
             let is_waiting = self.flags(other).joins_by_itself()
                 && (machine.stage, machine.order) == (Stage::Starting, None)
                 && machine.volume.data.is_none()
-                && !matches!(machine.volume.rebuilding, Rebuilding::Added(_));
+                && !matches!(machine.volume.markers.rebuilding, Rebuilding::Added(_));
             match self.view(number, other) {
                 _ if !self.can_dial(number, other) => PeerAnswer::Silent("timeout".to_owned()),
                 Some(cluster) => PeerAnswer::Member(cluster),
                 None if is_waiting => {
-                    PeerAnswer::Waiting { nonce: machine.start.nonce, has_agreed: machine.volume.has_agreed }
+                    PeerAnswer::Waiting { nonce: machine.start.nonce, has_agreed: machine.volume.markers.has_agreed }
                 }
                 None => self.holding(other).unwrap_or_else(|| PeerAnswer::Silent("no answer".to_owned())),
             }
@@ -146,42 +145,33 @@ impl World {
         self.machine(number).wait_reason = Some(wait_reason);
     }
 
-    fn inspect(&mut self, number: usize) -> Directory {
+    fn inspect(&mut self, number: usize, flags: &Flags) -> Directory {
+        let flags = OpeningFlags { is_forced: flags.force_new, restores: flags.restores };
+        self.markers(number).last_history = self.data_at(number).map(|data| data.history.clone());
+        let content = if self.markers(number).forbid_opening(flags) { Content::Unopened } else { self.open(number) };
+        plan::classify(self.markers(number), flags, content)
+    }
+
+    fn open(&mut self, number: usize) -> Content {
         let now_ms = self.now_ms();
         let limits = self.plan.mvcc_limits;
-        let machine = self.machine(number);
-        let data = match (machine.volume.rebuilding, &machine.volume.data) {
-            (Rebuilding::Added(identity), _) if machine.order != Some(Order::Force) => {
-                return Directory::Replaced(identity);
-            }
-            (_, None) => return Directory::Empty { has_agreed: machine.volume.has_agreed },
-            (_, Some(data)) => data,
-        };
-        let start = &mut machine.start;
-        let history = Some(data.history.clone());
-        if now_ms < machine.read_errors_until_ms {
-            (start.failed_reads, start.pause_until_ms) = (start.failed_reads + 1, now_ms + READ_RETRY_MS);
-            return Directory::Unreadable { finding: "a read error".to_owned(), history, attempts: start.failed_reads };
+        let Machine { volume, start, read_errors_until_ms, .. } = self.machine(number);
+        let Some(data) = &volume.data else { return Content::Nothing };
+
+        if now_ms < *read_errors_until_ms {
+            start.failed_reads += 1;
+            start.pause_until_ms = now_ms + READ_RETRY_MS;
+            return Content::Unreadable { finding: "a read error".to_owned(), attempts: start.failed_reads };
         }
         start.failed_reads = 0;
-        if data.is_second_cluster && machine.order != Some(Order::Force) {
-            return Directory::SecondCluster { finding: "a second cluster".to_owned() };
-        }
         if data.is_corrupt {
-            return Directory::Corrupt { finding: "a corrupt file".to_owned(), history };
+            return Content::Corrupt { finding: "a corrupt file".to_owned() };
         }
+
         let open =
             || OwnData { member: data.identity.member_id, history: data.summary(limits).history, standbys: Vec::new() };
         let own = start.opened.get_or_insert_with(open).clone();
-        if own.history.removed.contains(&own.member) {
-            return Directory::Removed(own);
-        }
-        match data.conflict {
-            _ if data.is_forcing => Directory::ForceInterrupted(own),
-            _ if data.dropped == Some(Dropped::Excluded) => Directory::Dropped(own),
-            Some(conflict) => Directory::InConflict(own, conflict),
-            None => Directory::Intact(own),
-        }
+        Content::Data { is_removed: own.history.removed.contains(&own.member), own, has_moved: false }
     }
 
     fn flags(&self, number: usize) -> Flags {
@@ -254,7 +244,7 @@ impl World {
             Plan::RecordDrop => return Err("a member without a standby records a failover".to_owned()),
             Plan::Agree => {
                 self.count_at(number, "plan: agree");
-                self.machine(number).volume.has_agreed = true;
+                self.markers(number).has_agreed = true;
             }
             Plan::Bootstrap => self.found(number)?,
             Plan::Restore { running } => self.restore(number, running)?,
@@ -275,14 +265,14 @@ impl World {
         self.count_at(number, "plan: serve");
         let former = self.id_at(number).0;
         let data = self.serving_data(number);
-        data.conflict = None;
         let MemberId(id) = data.identity.member_id;
         let files = data.files.clone();
         self.member(former).is_gone = true;
         self.members.entry(id).or_insert_with(|| SimMember::new(id, files.clone())).mount(files);
         let machine = self.machine(number);
         (machine.member, machine.stage, machine.wait_reason) = (id, Stage::Serving, None);
-        machine.volume.has_agreed = false;
+        machine.volume.markers.has_agreed = false;
+        machine.volume.markers.conflict = None;
         self.launch(id)
     }
 
@@ -324,10 +314,11 @@ impl World {
         let machine = self.machine(number);
         (machine.order, machine.start.opened) = (None, None);
         if let Some(Data { files, history, .. }) = machine.volume.data.take() {
+            machine.volume.markers = Markers { rebuilding: Rebuilding::Added(identity), ..Markers::default() };
             machine.volume.set_aside.push(SetAside { files, history: Some(history), coverage: Coverage::Pending });
             return self.count_at(number, "plan: set the data aside");
         }
-        (machine.volume.rebuilding, machine.volume.has_agreed) = (Rebuilding::No, false);
+        machine.volume.markers = Markers::default();
         self.count_at(number, "plan: finish the rebuild");
         self.begin_empty(number, identity);
     }
@@ -357,7 +348,7 @@ impl World {
             Forced::Done => {
                 self.count_at(number, "plan: force");
                 self.machine(number).order = Some(Order::Disarm);
-                self.machine(number).volume.rebuilding = Rebuilding::No;
+                *self.markers(number) = Markers::default();
                 self.serve(number)
             }
             Forced::NoMember => {
@@ -384,7 +375,7 @@ impl World {
             return Ok(Forced::NoMember);
         }
         let others = members.list().into_iter().map(|member| member.id).filter(|other| *other != id);
-        self.serving_data(number).is_forcing = true;
+        self.markers(number).is_forcing = true;
         self.serving_data(number).history.forced_out.extend(others);
         force::keep_only(id, &members, &mut writer, applied)?;
         if self.may_crash(number) {
@@ -402,8 +393,6 @@ impl World {
         if self.may_crash(number) {
             return Ok(Forced::Crashed);
         }
-        let data = self.serving_data(number);
-        (data.is_forcing, data.dropped, data.is_second_cluster) = (false, None, false);
         Ok(Forced::Done)
     }
 }

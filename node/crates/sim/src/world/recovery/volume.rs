@@ -1,10 +1,9 @@
 //! What a machine's disk holds: a member's files, the markers beside them, and the copies that were set aside.
 
-use kuorum_lifecycle::dropped::Dropped;
+use kuorum_lifecycle::plan::Markers;
 use kuorum_lifecycle::recovery;
 use kuorum_member::history::History;
 use kuorum_member::member_state::{Coverage, DataSummary};
-use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::apply::EntryOrigin;
 use kuorum_state::cluster::{ClusterId, MemberIdentity};
 use kuorum_state::fingerprint::LogFingerprint;
@@ -17,18 +16,8 @@ use crate::snapshots::{self, StoreSlot};
 #[derive(Default)]
 pub(super) struct Volume {
     pub(super) data: Option<Data>,
-    pub(super) has_agreed: bool,
-    pub(super) rebuilding: Rebuilding,
+    pub(super) markers: Markers,
     pub(super) set_aside: Vec<SetAside>,
-}
-
-/// The marker `member/rebuilding`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Rebuilding {
-    #[default]
-    No,
-    Requested,
-    Added(MemberIdentity),
 }
 
 pub(super) struct Data {
@@ -39,14 +28,6 @@ pub(super) struct Data {
     pub(super) history: History,
     /// No start opens it. Salvage still reads all of it.
     pub(super) is_corrupt: bool,
-    /// The marker `member/conflict`.
-    pub(super) conflict: Option<LogConflict>,
-    /// The marker `member/forcing`.
-    pub(super) is_forcing: bool,
-    /// The marker `member/dropped`.
-    pub(super) dropped: Option<Dropped>,
-    /// The marker `member/second-cluster`.
-    pub(super) is_second_cluster: bool,
     /// Only the checks know this.
     pub(super) is_rolled_back: bool,
 }
@@ -86,25 +67,15 @@ impl Volume {
             history: copy.history.clone(),
             coverage: copy.coverage.clone(),
         };
-        Self { data: self.data.as_ref().map(data), set_aside: self.set_aside.iter().map(set_aside).collect(), ..*self }
+        let set_aside = self.set_aside.iter().map(set_aside).collect();
+        Self { data: self.data.as_ref().map(data), markers: self.markers.clone(), set_aside }
     }
 }
 
 impl Data {
     pub(super) fn new(identity: MemberIdentity, id: u64, files: MemberFiles) -> Self {
         let history = History::new(identity.cluster_id);
-        Self {
-            identity,
-            id,
-            files,
-            history,
-            is_corrupt: false,
-            conflict: None,
-            is_forcing: false,
-            dropped: None,
-            is_second_cluster: false,
-            is_rolled_back: false,
-        }
+        Self { identity, id, files, history, is_corrupt: false, is_rolled_back: false }
     }
 
     /// Reads what a start would find.

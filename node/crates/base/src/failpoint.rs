@@ -72,6 +72,8 @@ pub enum Failpoint {
     ConstantBump,
     /// A former voter without data joins by itself after a failover.
     FormerVoterReturns,
+    /// The retry of a forced start ignores the record, and decides again from the changed data.
+    ForceDecidedAgain,
 }
 
 #[cfg(any(test, feature = "testing"))]

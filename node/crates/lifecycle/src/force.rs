@@ -1,8 +1,8 @@
 //! `--force-new-cluster`: makes a member the only one of its cluster.
 //!
 //! Its whole Raft log counts as committed from now on: any entry may have been committed, and no other member is left
-//! to ask. Each step can be repeated, so a start with the same flags resumes after a crash. Any other start is refused
-//! then.
+//! to ask. The decision is recorded before the first change, and each step can be repeated. So after a crash, a start
+//! with the flag does all steps again, and ends where the first would have. Any other start is refused then.
 
 use std::thread;
 
@@ -25,60 +25,34 @@ use kuorum_wal::{EntryKind, Index, Log, LogEntry, Recovered, SnapshotMark};
 use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
 use crate::error::at;
 use crate::open::DataDir;
-use crate::plan::{ForceFlag, ForcedRole, OwnData};
+use crate::plan::{ForceFlag, ForceIntent, ForcedRole};
 use crate::{peer_urls, recovery, second_cluster};
 
-/// A forced start that the plan has allowed.
-pub(crate) struct Force<'a> {
-    pub(crate) own: &'a OwnData,
-    pub(crate) role: ForcedRole,
-    pub(crate) flag: ForceFlag,
-    /// The highest revision and generation that any earlier recovery is known to have reached.
-    pub(crate) known: HighWater,
-    /// Above 0, the revision is raised by this much, and all earlier ones are marked as compacted.
-    pub(crate) bump_revision: u64,
-    /// True if the start only repeats the flag on a lone member, whose backups then continue.
-    pub(crate) keeps_history: bool,
-}
+/// Drops the other members, so that this one is a cluster of its own. Returns the changed data. `known` is the highest
+/// revision and generation that any earlier recovery is known to have reached.
+pub(crate) fn run(config: &Config, mut data: DataDir, mut intent: ForceIntent, known: HighWater) -> Result<DataDir> {
+    let member_id = data.identity.member_id;
 
-/// Drops the other members, so that this one is a cluster of its own. Returns the changed data.
-pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Result<DataDir> {
-    let Force { own, role, flag, known, bump_revision, keeps_history } = *force;
-    let member_id = own.member;
-
-    // A bump that is too large is refused before anything changes.
-    bumped(data.revision_max(), bump_revision)?;
+    // These refusals come before the record, so that the member can still start without the flag.
+    bumped(Revision(intent.revision), intent.bump)?;
+    check_is_member(member_id, &logged_members(&data))?;
+    data.dir.record_force(&intent)?;
 
     // Only the members of that time have confirmed a feature level, so the earlier entries need them.
     if let Some(addition_index) = own_addition(&data) {
         data = replay(config, data, addition_index)?;
     }
     add_logged_members(member_id, &data.members, &data.recovered, data.applied);
-    check_is_member(member_id, &data.members)?;
-
-    // A start ignores a spent flag while the marker below exists, and so would not resume after a crash.
-    if flag == ForceFlag::Spent {
-        data.dir.set_force_flag(ForceFlag::New)?;
-    }
-
-    // While this marker exists, only a forced start opens the data. The others are recorded before they are forgotten.
-    data.dir.write(Marker::Forcing, "")?;
-    known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
-    let history = History { last_force: role.forced_start(flag, own, known, clock::unix_ms()), ..data.history() };
-    known_peers::save_history(&data.dir, data.id, &history)?;
-    if role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
-        let mut others = data.members.list();
-        others.retain(|member| member.id != member_id);
-        data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
-    }
+    check_is_member(member_id, &data.members.list())?;
+    let history = record_dropped_members(&data, &intent, known)?;
 
     take_peer_urls(config, member_id, &data.members);
     keep_only(member_id, &data.members, &mut data.writer, data.applied)?;
     data.store.persist()?;
     blank_conf_changes(&mut data.log, &mut data.recovered, data.applied)?;
 
-    if bump_revision > 0 {
-        data = bump(config, data, bump_revision)?;
+    if intent.bump > 0 {
+        data = bump(config, data, &mut intent)?;
     } else if known.revision > data.revision_max().0 {
         warn!(
             "clients may have seen higher revisions than this member has, so their watches will miss events: restart \
@@ -87,12 +61,35 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
         );
     }
 
-    if !keeps_history {
-        fork_backups(&data, &history, bump_revision)?;
+    if !intent.keeps_history {
+        fork_backups(&data, &history, &intent)?;
     }
     let mark = data.members.snapshot_mark(data.applied.index, data.applied.term);
     drop_applied_entries(&mut data.log, &mut data.recovered, mark)?;
 
+    finish(&data, &history, &intent)?;
+    Ok(data)
+}
+
+/// Records the other members while the member list still has them. Returns the history with this forced start.
+fn record_dropped_members(data: &DataDir, intent: &ForceIntent, known: HighWater) -> Result<History> {
+    let member_id = data.identity.member_id;
+    known_peers::record_forced_out(&data.dir, &data.members, member_id)?;
+
+    let mut history = data.history();
+    history.last_force = intent.forced_start(member_id, &history, known, clock::unix_ms());
+    known_peers::save_history(&data.dir, data.id, &history)?;
+
+    if intent.role == ForcedRole::Standby && !data.dir.has(Marker::FailedOver) {
+        let mut others = data.members.list();
+        others.retain(|member| member.id != member_id);
+        data.dir.write(Marker::FailedOver, serde_json::to_vec(&others).expect("ids and texts are always JSON"))?;
+    }
+    Ok(history)
+}
+
+/// Updates the markers for a cluster of one. The record of the decision goes last.
+fn finish(data: &DataDir, history: &History, intent: &ForceIntent) -> Result<()> {
     // The other members may never return, so later starts must not depend on them.
     second_cluster::forget(&data.dir, data.identity)?;
     for marker in [Marker::Corrupt, Marker::Rebuilding, Marker::Standby, Marker::Dropped] {
@@ -100,16 +97,17 @@ pub(crate) fn run(config: &Config, mut data: DataDir, force: &Force<'_>) -> Resu
     }
 
     data.dir.raise_high_water(HighWater { revision: data.store.revision().0, generation: history.generation() });
-    data.dir.set_force_flag(ForceFlag::Used)?;
-    data.dir.remove(Marker::Forcing)?;
-    Ok(data)
+    if intent.notifies_clients {
+        data.dir.record_notification()?;
+    } else {
+        data.dir.set_force_flag(ForceFlag::Used)?;
+    }
+    Ok(data.dir.remove(Marker::Forcing)?)
 }
 
-/// Records the point at which this member's backups diverge from those of the dropped members. `bump` is the number of
-/// revisions that this start has added.
-fn fork_backups(data: &DataDir, history: &History, bump: u64) -> Result<()> {
-    let revision_before_bump = data.store.revision().0.saturating_sub_unsigned(bump);
-    let bumped = if bump > 0 { Some(Parent { branch: None, revision: revision_before_bump, bump }) } else { None };
+/// Records the point at which this member's backups diverge from those of the dropped members.
+fn fork_backups(data: &DataDir, history: &History, intent: &ForceIntent) -> Result<()> {
+    let bumped = intent.revision_before_bump.map(|revision| Parent { branch: None, revision, bump: intent.bump });
     let point = ForcePoint {
         index: data.summary().last_index.max(data.applied.index.get()),
         bumped,
@@ -138,6 +136,13 @@ pub(crate) fn failed_over_from(dir: &MemberDir) -> Vec<Member> {
     }
 }
 
+/// Returns the members in the store, with the membership changes that only the WAL has.
+pub(crate) fn logged_members(data: &DataDir) -> Vec<Member> {
+    let members = Members::with_removed(data.members.list(), data.members.removed());
+    add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
+    members.list()
+}
+
 /// Applies to `members` the membership changes that only the WAL has, as after a crash. Skips a removal of `member_id`.
 ///
 /// A member that these changes add must count as dropped. An unknown one would be accepted as a peer, and could bring
@@ -163,8 +168,8 @@ fn is_unapplied_conf_change(entry: &LogEntry, applied: LastApplied) -> bool {
 }
 
 /// Refuses to force a member that is not in its own member list.
-fn check_is_member(member_id: MemberId, members: &Members) -> Result<()> {
-    if members.get(member_id).is_none() {
+fn check_is_member(member_id: MemberId, members: &[Member]) -> Result<()> {
+    if members.iter().all(|member| member.id != member_id) {
         bail!(
             "--force-new-cluster: member {member_id} is not in the member list of its own store; use the --data-dir of \
              a current member"
@@ -294,13 +299,18 @@ fn apply_through(config: &Config, mut data: DataDir, last: Index) -> Result<Data
 
 /// Applies the rest of the Raft log, and then raises the revision. The entries compare revisions, so they must come
 /// first.
-fn bump(config: &Config, data: DataDir, bump_revision: u64) -> Result<DataDir> {
+fn bump(config: &Config, data: DataDir, intent: &mut ForceIntent) -> Result<DataDir> {
     let last = data.recovered.entries.last().map_or(data.applied.index, |entry| entry.index);
     let mut data = replay(config, data, last)?;
 
-    let from = data.writer.revision();
-    let to = bumped(from, bump_revision)?;
-    data.writer.bump_revision(to);
+    // The store does not show whether an earlier attempt has bumped it, so the revision is recorded first.
+    let from = Revision(*intent.revision_before_bump.get_or_insert(data.writer.revision().0));
+    data.dir.record_force(intent)?;
+
+    let to = bumped(from, intent.bump)?;
+    if data.writer.revision() < to {
+        data.writer.bump_revision(to);
+    }
     data.writer.commit(data.applied)?;
     data.store.persist()?;
 

@@ -32,7 +32,7 @@ mod bootstrap;
 #[cfg(test)]
 mod bootstrap_tests;
 pub mod fencing;
-mod forced_bump;
+mod force_intent;
 mod forcing;
 mod former_cluster;
 mod markers;
@@ -48,7 +48,7 @@ use kuorum_member::history::{History, Relation};
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-pub use self::forced_bump::{ForcedBump, high_water_of};
+pub use self::force_intent::{BumpRequest, ForceFacts, ForceIntent, Forcing, high_water_of};
 pub use self::forcing::{Caller, ForceAttempt, ForceFlag, ForcedRole, Seat};
 pub use self::markers::{Content, Markers, OpeningFlags, Rebuilding, classify};
 pub use self::membership_status::{MembershipStatus, beside_callers, membership};

@@ -34,7 +34,7 @@ pub enum Marker {
     SecondCluster,
     /// Holds the cluster id in hex, and then the others' peer URLs, one per line.
     Peers,
-    /// `--force-new-cluster` has begun to change the store and the WAL.
+    /// `--force-new-cluster` has begun to change the store and the WAL. Holds its decision.
     Forcing,
     /// `--force-new-cluster` was used or refused, and every start since has had that flag. Holds which.
     ForceFlag,

@@ -171,12 +171,13 @@ const REACHED_BY_BACKUPS: [&str; 28] = [
 ];
 
 /// The same for repeated recoveries.
-const SITE_FAILPOINTS: [(Failpoint, &str); 5] = [
+const SITE_FAILPOINTS: [(Failpoint, &str); 6] = [
     (Failpoint::LoneVoterServes, "is excluded, and acknowledges writes"),
     (Failpoint::RefusalForgotten, "leaves a healthy quorum"),
     (Failpoint::ForceRepeated, "has dropped members unasked"),
     (Failpoint::ConstantBump, "a watcher misses events"),
     (Failpoint::FormerVoterReturns, "returns unasked"),
+    (Failpoint::ForceDecidedAgain, "begins at a lower revision after a crash"),
 ];
 const SITE_FAILPOINT_SEEDS: u64 = 500;
 

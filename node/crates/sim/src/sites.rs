@@ -1,7 +1,8 @@
 //! Up to four recoveries in a row, of one, two, three or five voters and a standby.
 //!
 //! An operator fails over, goes back, forces a voter, restores and rebuilds, and often leaves the flags behind. A
-//! supervisor starts whatever has exited. The link between the sites fails in one direction, or in both.
+//! supervisor starts whatever has exited, and a forced start may crash halfway. The link between the sites fails in one
+//! direction, or in both.
 //!
 //! The plan of each start, each exclusion and each bump are the server's own decisions. Raft is reduced to its outcome:
 //! a connected quorum writes, and connected members catch up. The other seeds check Raft itself.

@@ -2,7 +2,7 @@
 
 use super::{Marker, MemberDir, known_peers};
 use crate::error::FileError;
-use crate::plan::{Markers, Rebuilding};
+use crate::plan::{Forcing, Markers, Rebuilding};
 use crate::{force, second_cluster};
 
 impl MemberDir {
@@ -20,11 +20,11 @@ impl MemberDir {
         let corruption = self.read(Marker::Corrupt)?;
         let (force_flag, has_notified_in_place) = self.force_flag_and_notification()?;
 
-        Ok(Markers {
+        let mut markers = Markers {
             has_agreed: self.has(Marker::Agreement),
             is_restoring: self.has(Marker::Restoring),
             rebuilding,
-            is_forcing: self.has(Marker::Forcing),
+            forcing: Forcing::No,
             corruption: corruption
                 .map(|text| format!("{}: {}", self.marker_path(Marker::Corrupt).display(), text.trim())),
             second_cluster: second_cluster::finding(self)?,
@@ -36,7 +36,9 @@ impl MemberDir {
             was_standby: self.has(Marker::Standby),
             failed_over_from: force::failed_over_from(self),
             last_history: known_peers::last_history(self),
-        })
+        };
+        markers.set_forcing(self.forcing()?);
+        Ok(markers)
     }
 
     /// Reads the markers that matter to a member whose directory is corrupt or unreadable. One that can't be read counts

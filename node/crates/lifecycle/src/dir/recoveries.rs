@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! member/force-flag      "used", "used INODE", "spent", "spent void" or "refused"
+//! member/forcing         {"intent", "crc32c"}, or empty from an older build
 //! member/dropped         "serving" or "excluded"
 //! member/high-water      {"revision", "generation"}
 //! member/restored-from   [CLUSTER, {"branch", "revision", "bump"}]
@@ -16,11 +17,12 @@ use std::os::unix::fs::MetadataExt as _;
 use kuorum_base::files::pinned;
 use kuorum_base::warn;
 use kuorum_member::high_water::HighWater;
+use serde::{Deserialize, Serialize};
 
 use super::{Marker, MemberDir};
 use crate::dropped::Dropped;
 use crate::error::{FileError, at};
-use crate::plan::ForceFlag;
+use crate::plan::{ForceFlag, ForceIntent, Forcing};
 
 const USED: &str = "used";
 const SPENT: &str = "spent";
@@ -28,7 +30,34 @@ const SPENT: &str = "spent";
 const VOID: &str = "spent void";
 const REFUSED: &str = "refused";
 
+/// The content of [`Marker::Forcing`]. Older builds only check that the file exists.
+#[derive(Serialize, Deserialize)]
+struct SavedIntent {
+    intent: ForceIntent,
+    /// A flipped digit could lower the revision.
+    crc32c: u32,
+}
+
+fn checksum(intent: &ForceIntent) -> u32 {
+    crc32c::crc32c(&serde_json::to_vec(intent).expect("ids and texts are always JSON"))
+}
+
 impl MemberDir {
+    /// Records the decision of a forced start durably. While the record exists, only a forced start serves the data.
+    pub(crate) fn record_force(&self, intent: &ForceIntent) -> Result<(), FileError> {
+        let saved = SavedIntent { intent: intent.clone(), crc32c: checksum(intent) };
+        self.write(Marker::Forcing, serde_json::to_vec(&saved).expect("ids and texts are always JSON"))
+    }
+
+    /// Returns what [`Self::record_force`] has recorded.
+    pub(super) fn forcing(&self) -> Result<Forcing, FileError> {
+        let Some(json) = self.read(Marker::Forcing)? else { return Ok(Forcing::No) };
+        Ok(match serde_json::from_str::<SavedIntent>(&json) {
+            Ok(saved) if saved.crc32c == checksum(&saved.intent) => Forcing::Decided(saved.intent),
+            Ok(_) | Err(_) => Forcing::Undecided,
+        })
+    }
+
     /// Returns what earlier starts have done with `--force-new-cluster`. A corrupt marker counts as a refusal.
     pub(crate) fn force_flag(&self) -> Result<ForceFlag, FileError> {
         Ok(self.force_flag_and_notification()?.0)

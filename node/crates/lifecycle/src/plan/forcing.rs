@@ -7,9 +7,8 @@
 //! voters have every committed entry, so the flag applies again there, unless the other voter, the *partner*, runs.
 
 use kuorum_base::failpoint::{Failpoint, is_enabled};
-use kuorum_member::high_water::HighWater;
-use kuorum_member::history::ForcedStart;
 use kuorum_state::cluster::MemberId;
+use serde::{Deserialize, Serialize};
 
 use super::{
     ClusterView, Flags, Markers, MembershipStatus, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, membership,
@@ -43,7 +42,8 @@ pub enum ForceFlag {
 }
 
 /// The role of the member that is to be forced.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ForcedRole {
     /// It knows no other member.
     #[default]
@@ -125,6 +125,12 @@ impl ForcedRole {
         if seat.is_copy {
             return Self::Copy;
         }
+        // An interrupted start may have removed the other members already.
+        if let Some(intent) = markers.forcing.intent()
+            && !seat.has_others
+        {
+            return intent.role;
+        }
         if seat.is_standby {
             return Self::Standby;
         }
@@ -135,23 +141,8 @@ impl ForcedRole {
     }
 
     /// Returns whether a forced start in this role stops the dropped members, even if they have a quorum.
-    fn fences(self) -> bool {
+    pub(super) fn fences(self) -> bool {
         matches!(self, Self::Standby | Self::Excluded)
-    }
-
-    /// Returns what the history records as its last forced start, once the member with the data `own` is forced.
-    ///
-    /// A member that is alone drops nobody, so it keeps the earlier record, which may be `None`. So does one whose
-    /// `flag` is spent: that flag may be a leftover, which must neither end a failover nor undo one. Any other gets a
-    /// generation above all that are `known`, and at least the current time.
-    pub fn forced_start(self, flag: ForceFlag, own: &OwnData, known: HighWater, unix_ms: u64) -> Option<ForcedStart> {
-        if self == Self::Alone || flag == ForceFlag::Spent {
-            return own.history.last_force;
-        }
-
-        let highest_generation = known.generation.max(own.history.generation());
-        let generation = highest_generation.saturating_add(1).max(unix_ms);
-        Some(ForcedStart { generation, survivor: own.member, fences: self.fences() })
     }
 }
 

@@ -18,7 +18,7 @@ use kuorum_member::history::History;
 use kuorum_raft::consensus::effects::LogConflict;
 use kuorum_state::cluster::{Member, MemberIdentity};
 
-use super::{Directory, ForceFlag, OwnData};
+use super::{Directory, ForceFlag, Forcing, OwnData};
 use crate::dropped::Dropped;
 
 /// What earlier processes have recorded in a data directory. Each field names its file.
@@ -31,8 +31,8 @@ pub struct Markers {
     pub is_restoring: bool,
     /// `rebuilding`.
     pub rebuilding: Rebuilding,
-    /// `forcing`: a forced start has begun to change the store and the WAL.
-    pub is_forcing: bool,
+    /// `forcing`: the decision of a forced start that has begun to change the store and the WAL.
+    pub forcing: Forcing,
 
     // The findings for which a process has stopped serving.
     /// `damaged`: why the data is corrupt.
@@ -104,6 +104,20 @@ pub struct OpeningFlags {
 }
 
 impl Markers {
+    /// Sets the state of a forced start. A spent flag that has begun to act again counts as new, because a start that
+    /// ignored it could not finish.
+    pub fn set_forcing(&mut self, forcing: Forcing) {
+        self.forcing = forcing;
+        if self.is_spent_flag_acting() {
+            self.force_flag = ForceFlag::New;
+        }
+    }
+
+    fn is_spent_flag_acting(&self) -> bool {
+        let has_acted = matches!(&self.forcing, Forcing::Decided(intent) if intent.is_flag_spent);
+        has_acted && self.force_flag == ForceFlag::Spent
+    }
+
     /// Returns whether the markers alone decide the state, so that the store and the WAL must stay closed.
     pub fn forbid_opening(&self, flags: OpeningFlags) -> bool {
         self.overriding_state(flags).is_some()
@@ -139,6 +153,7 @@ impl Markers {
             "a force flag that is {:?} overrides the markers",
             self.force_flag
         );
+        assert!(!self.is_spent_flag_acting(), "the flag of an interrupted forced start would be ignored");
         assert!(
             !self.is_restoring || !matches!(content, Content::Data { .. }),
             "the files of an unfinished restore were opened"
@@ -174,7 +189,7 @@ pub fn classify(markers: &Markers, flags: OpeningFlags, content: Content) -> Dir
         Content::Data { own, is_removed: false, has_moved } => (own, has_moved),
     };
 
-    if markers.is_forcing {
+    if markers.forcing.has_begun() {
         return Directory::ForceInterrupted(own);
     }
     if markers.dropped == Some(Dropped::Excluded) {
@@ -212,7 +227,7 @@ mod tests {
             rebuilding: Rebuilding::Added(IDENTITY),
             corruption: Some(finding()),
             second_cluster: Some(finding()),
-            is_forcing: true,
+            forcing: Forcing::Undecided,
             dropped: Some(Dropped::Excluded),
             conflict: Some(LogConflict::LostEntries),
             ..Markers::default()
@@ -226,7 +241,7 @@ mod tests {
         assert_eq!(state(&markers, PLAIN), Directory::SecondCluster { finding: finding() });
         markers.second_cluster = None;
         assert_eq!(state(&markers, PLAIN), Directory::ForceInterrupted(own()));
-        markers.is_forcing = false;
+        markers.forcing = Forcing::No;
         assert_eq!(state(&markers, PLAIN), Directory::Dropped(own()));
         markers.dropped = Some(Dropped::Serving);
         assert_eq!(state(&markers, PLAIN), Directory::InConflict(own(), LogConflict::LostEntries));

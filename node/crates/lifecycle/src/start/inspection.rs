@@ -16,7 +16,9 @@ use crate::dir::{LOCK_TIMEOUT, Listing, Marker, MemberDir, current, fence, known
 use crate::error::{CorruptionError, fault_of};
 use crate::fault::Fault;
 use crate::open::{self, DataDir};
-use crate::plan::{Content, Directory, ForceFlag, ForcedRole, Markers, OpeningFlags, OwnData, WaitReason, classify};
+use crate::plan::{
+    Content, Directory, ForceFlag, ForcedRole, Forcing, Markers, OpeningFlags, OwnData, WaitReason, classify,
+};
 use crate::takeover::{self, DataLocation};
 use crate::{discovery, hashes, restore};
 
@@ -273,7 +275,15 @@ impl Inspection {
     /// start, and the summary of the data in this inspection.
     fn read_own_data(&mut self, parts: &StartParts<'_>, data: &DataDir) -> OwnData {
         let member = data.identity.member_id;
-        self.standbys = role::standbys(data);
+        if self.markers.forcing.intent().is_some_and(|intent| !intent.can_have_reached(data.revision_max().0)) {
+            self.markers.set_forcing(Forcing::Undecided);
+        }
+
+        // An interrupted forced start may have removed the standbys from the member list.
+        self.standbys = match self.markers.forcing.intent() {
+            Some(intent) => intent.standbys.clone(),
+            None => role::standbys(data),
+        };
         self.standbys.retain(|standby| standby.id != member);
         self.forced_role = role::forced_role(&self.config, parts.options, data, &self.markers);
 

@@ -6,7 +6,7 @@ use kuorum_state::cluster::{Member, MemberChange, MemberId, Members};
 use kuorum_state::command::Command;
 use kuorum_wal::EntryKind;
 
-use crate::force::add_logged_members;
+use crate::force::logged_members;
 use crate::open::DataDir;
 use crate::plan::{ForcedRole, Markers, Seat};
 
@@ -71,13 +71,6 @@ pub(super) fn partner(data: &DataDir, markers: &Markers) -> Option<MemberId> {
         [one, other] if other == own => Some(one),
         _ => None,
     }
-}
-
-/// Returns the members in the store, with the membership changes that only the WAL has.
-fn logged_members(data: &DataDir) -> Vec<Member> {
-    let members = Members::with_removed(data.members.list(), data.members.removed());
-    add_logged_members(data.identity.member_id, &members, &data.recovered, data.applied);
-    members.list()
 }
 
 /// Returns the members that are standbys, according to the store or the WAL. This member may be one of them.

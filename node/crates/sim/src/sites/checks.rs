@@ -89,6 +89,15 @@ impl Sites {
         Ok(())
     }
 
+    /// A crash does not lower the revision at which a forced member begins.
+    pub(super) fn check_retry_is_not_lower(&self, number: usize, revision: i64) -> Result<(), Violation> {
+        let machine = &self.machines[number];
+        if machine.markers.forcing.has_begun() && revision < machine.interrupted_at_revision {
+            return Err(format!("machine {number} begins at a lower revision after a crash: {revision}"));
+        }
+        Ok(())
+    }
+
     /// A flag that was left behind drops only the other one of two voters, loses no write, and undoes no failover.
     pub(super) fn check_may_repeat(&self, number: usize) -> Result<(), Violation> {
         let data = self.data(number);

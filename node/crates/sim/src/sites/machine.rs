@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_lifecycle::dropped::{self, Dropped, Side};
 use kuorum_lifecycle::plan::{
-    self, Backups, Caller, ClusterView, Content, Flags, ForceAttempt, ForceFlag, ForcedBump, ForcedRole, InitialSlot,
-    Markers, MembershipStatus, OpeningFlags, OwnData, Peer, PeerAnswer, Plan, Situation, WaitReason, fencing,
-    high_water_of,
+    self, Backups, BumpRequest, Caller, ClusterView, Content, Directory, Flags, ForceAttempt, ForceFacts, ForceFlag,
+    ForceIntent, ForcedRole, Forcing, InitialSlot, Markers, MembershipStatus, OpeningFlags, OwnData, Peer, PeerAnswer,
+    Plan, Situation, WaitReason, fencing, high_water_of,
 };
 use kuorum_member::high_water::HighWater;
 use kuorum_member::history::History;
-use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
+use kuorum_state::cluster::{ClusterId, Member, MemberId, MemberIdentity};
 
 use super::{Log, Seat, Sites, voters};
 use crate::checker::Violation;
@@ -19,6 +19,8 @@ use crate::checker::Violation;
 pub(super) const RESTART_MS: u64 = 2_000;
 /// How often a running member polls its absent peers.
 pub(super) const POLL_MS: u64 = 5_000;
+/// How many forced starts in a thousand crash after they have dropped the other members.
+const CRASH_PERMILLE: u64 = 200;
 
 #[derive(Default)]
 pub(super) struct Machine {
@@ -34,6 +36,8 @@ pub(super) struct Machine {
     /// Only the checks know the rest. This is whether an operator's order to force it is still open.
     pub(super) is_ordered: bool,
     pub(super) known_logs: BTreeSet<usize>,
+    /// The revision at which an interrupted forced start would have begun.
+    pub(super) interrupted_at_revision: i64,
     /// For how long it has been linked to a side that has replaced its own.
     pub(super) replaced_ms: u64,
     /// For how long a quorum that counts on it has been linked to its waiting process.
@@ -60,6 +64,15 @@ pub(super) struct Data {
 }
 
 impl Machine {
+    fn directory(&self) -> Directory {
+        let content = match &self.data {
+            Some(data) => Content::Data { own: data.own(), is_removed: false, has_moved: false },
+            None => Content::Nothing,
+        };
+        let is_forced = self.has_force_flags && !self.markers.force_flag.is_ignored(None);
+        plan::classify(&self.markers, OpeningFlags { is_forced, restores: false }, content)
+    }
+
     pub(super) fn role(&self) -> ForcedRole {
         let Some(data) = &self.data else { return ForcedRole::Alone };
         let seat = plan::Seat { is_copy: false, is_standby: data.is_standby(), has_others: data.seats.len() > 1 };
@@ -169,12 +182,7 @@ impl Sites {
     fn plan(&self, number: usize, peers: &[Peer]) -> Plan {
         let machine = &self.machines[number];
         let force_flag = machine.markers.force_flag;
-        let content = match &machine.data {
-            Some(data) => Content::Data { own: data.own(), is_removed: false, has_moved: false },
-            None => Content::Nothing,
-        };
-        let is_forced = machine.has_force_flags && !force_flag.is_ignored(None);
-        let directory = plan::classify(&machine.markers, OpeningFlags { is_forced, restores: false }, content);
+        let directory = machine.directory();
         let partner = machine.partner();
         let flags = Flags {
             auto_join: true,
@@ -251,59 +259,88 @@ impl Sites {
 
     fn force(&mut self, number: usize) -> Result<(), Violation> {
         self.check_no_quorum_was_missed(number)?;
-        let mut data = self.data(number).clone();
-        let machine = &self.machines[number];
-        let (own, role) = (data.own(), machine.role());
-        let is_repetition = machine.markers.force_flag == ForceFlag::Used;
-        let bump = ForcedBump {
-            revision: data.revision,
-            highest_known: machine.markers.high_water.revision.max(self.highest_backed_up()),
-            role,
-            has_standby: !own.standbys.is_empty(),
-            was_dropped: machine.markers.dropped.is_some(),
-            is_repetition,
-        };
-        if bump.revisions() == 0 {
+        let Some(intent) = self.decide_force(number) else {
             self.machines[number].stage = Stage::Serving;
+            return Ok(());
+        };
+        if self.machines[number].markers.force_flag == ForceFlag::Spent {
+            self.check_may_repeat(number)?;
+        }
+        let revision = intent.revision + intent.bump.cast_signed();
+        self.check_retry_is_not_lower(number, revision)?;
+
+        let replaces = self.replaced_by(number);
+        self.drop_others(number, &intent);
+        if self.random.permille(CRASH_PERMILLE) {
+            self.note(format_args!("machine {number} crashes while it is forced"));
+            self.machines[number].interrupted_at_revision = revision;
+            self.stop(number, RESTART_MS);
             return Ok(());
         }
 
-        for seat in data.seats.iter().filter(|seat| seat.id != own.member) {
-            data.history.forced_out.push(seat.id);
-            data.history.removed.push(seat.id);
-            data.failed_over_from.extend((role == ForcedRole::Standby).then_some(seat.machine));
-        }
-        data.history.last_force =
-            role.forced_start(machine.markers.force_flag, &own, machine.markers.high_water, self.now_ms);
-        data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
-        data.revision += bump.revisions().cast_signed();
-
-        let mut log = Log::new(data.seats.clone(), data.history.clone(), data.revision);
-        log.is_ordered = machine.is_ordered || role == ForcedRole::Alone;
-        log.replaces = self.replaced_by(number);
-        if machine.markers.force_flag == ForceFlag::Spent {
-            self.check_may_repeat(number)?;
+        let machine = &self.machines[number];
+        let data = self.data(number);
+        let mut log = Log::new(data.seats.clone(), data.history.clone(), revision);
+        log.is_ordered = machine.is_ordered || intent.role == ForcedRole::Alone;
+        log.replaces = replaces;
+        if intent.is_flag_spent {
             // It continues the forced start before it.
-            let earlier = &self.logs[data.log];
-            (log.is_ordered, log.replaces) = (earlier.is_ordered, earlier.replaces.clone());
+            log.is_ordered = self.logs[data.log].is_ordered;
+            log.replaces = self.logs[data.log].replaces.clone();
         }
         log.known_logs = &machine.known_logs | &self.backed_up_logs();
         log.known_logs.insert(data.log);
-        data.log = self.logs.len();
+        let log_number = self.logs.len();
         self.logs.push(log);
-        self.note(format_args!("machine {number} is forced as {role:?}: log {}, revision {}", data.log, data.revision));
+        self.note(format_args!(
+            "machine {number} is forced as {:?}: log {log_number}, revision {revision}",
+            intent.role
+        ));
 
         let machine = &mut self.machines[number];
-        machine.markers.high_water = machine
-            .markers
-            .high_water
-            .merge(HighWater { revision: data.revision, generation: data.history.generation() });
-        machine.data = Some(data);
-        machine.markers.dropped = None;
+        let data = machine.data.as_mut().expect("a forced member has data");
+        data.log = log_number;
+        data.revision = revision;
+        let high_water =
+            machine.markers.high_water.merge(HighWater { revision, generation: data.history.generation() });
+        machine.markers = Markers { high_water, ..Markers::default() };
         machine.set_force_flag(ForceFlag::Used);
         machine.is_ordered = false;
         machine.stage = Stage::Serving;
         Ok(())
+    }
+
+    /// What the peers report is in the machine's high water already.
+    fn decide_force(&self, number: usize) -> Option<ForceIntent> {
+        let machine = &self.machines[number];
+        let data = self.data(number);
+        let standbys = data.own().standbys.into_iter().map(|id| Member::unstarted(id, Vec::new(), true));
+        let facts = ForceFacts {
+            directory: &machine.directory(),
+            role: machine.role(),
+            standbys: &Vec::from_iter(standbys),
+            revision: data.revision,
+            has_moved: false,
+            reported_revision: 0,
+            notifies_clients: true,
+            bump: BumpRequest::Automatic { highest_backed_up: self.highest_backed_up() },
+        };
+        ForceIntent::decide(&machine.markers, &facts)
+    }
+
+    /// Records the intent, and leaves the machine alone in its member list.
+    fn drop_others(&mut self, number: usize, intent: &ForceIntent) {
+        let Machine { data, markers, .. } = &mut self.machines[number];
+        let data = data.as_mut().expect("a forced member has data");
+        markers.set_forcing(Forcing::Decided(intent.clone()));
+
+        for seat in data.seats.iter().filter(|seat| seat.id != data.id) {
+            data.history.forced_out.push(seat.id);
+            data.history.removed.push(seat.id);
+            data.failed_over_from.extend((intent.role == ForcedRole::Standby).then_some(seat.machine));
+        }
+        data.history.last_force = intent.forced_start(data.id, &data.history, markers.high_water, self.now_ms);
+        data.seats = vec![Seat { id: data.id, machine: number, is_standby: false }];
     }
 
     fn watch_membership(&mut self, number: usize) -> Result<(), Violation> {

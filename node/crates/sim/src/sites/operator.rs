@@ -1,7 +1,7 @@
 //! The operator, who recovers at any time, rightly or not.
 
 use kuorum_config::NOTIFY_BUMP;
-use kuorum_lifecycle::plan::ForceFlag;
+use kuorum_lifecycle::plan::{ForceFlag, Forcing};
 use kuorum_member::history::{DirectoryId, History};
 use kuorum_snapshot::bump;
 use kuorum_state::cluster::{ClusterId, MemberId};
@@ -125,6 +125,7 @@ impl Sites {
         let machine = &mut self.machines[number];
         machine.data = Some(data);
         machine.markers.dropped = None;
+        machine.markers.set_forcing(Forcing::No);
         machine.set_force_flag(machine.markers.force_flag.after_rebuild());
         self.stop(number, RESTART_MS);
     }

@@ -2,7 +2,7 @@
 
 use kuorum_lifecycle::dir::known_peers::history_to_inherit;
 use kuorum_lifecycle::plan::{
-    self, Backups, ClusterView, Content, Directory, Flags, ForceAttempt, FoundBackups, InitialSlot, Markers,
+    self, Backups, ClusterView, Content, Directory, Flags, ForceAttempt, Forcing, FoundBackups, InitialSlot, Markers,
     OpeningFlags, OwnData, Peer, PeerAnswer, Plan, Rebuild, Rebuilding, Shortage, Situation, WaitReason,
 };
 use kuorum_lifecycle::{force, recovery};
@@ -375,7 +375,7 @@ impl World {
             return Ok(Forced::NoMember);
         }
         let others = members.list().into_iter().map(|member| member.id).filter(|other| *other != id);
-        self.markers(number).is_forcing = true;
+        self.markers(number).set_forcing(Forcing::Undecided);
         self.serving_data(number).history.forced_out.extend(others);
         force::keep_only(id, &members, &mut writer, applied)?;
         if self.may_crash(number) {

@@ -32,7 +32,6 @@ mod signals;
 mod store;
 mod trusted_keys;
 
-use std::fs::File;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -51,7 +50,7 @@ use kuorum_base::machine::{self, Machine};
 use kuorum_base::progress::{self, LineOutput};
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_config::{self as config, Config, MetricsDetail, Options, Url};
-use kuorum_lifecycle::dir::MemberDir;
+use kuorum_lifecycle::dir::{DirLock, MemberDir};
 use kuorum_lifecycle::error::Removed;
 use kuorum_lifecycle::force_request;
 use kuorum_lifecycle::membership::REMOVAL_TEXT;
@@ -178,9 +177,14 @@ fn prepare_process(options: &Options) {
     }
 }
 
+/// Makes room for the small files of a start. The ballast of a member that still runs is left alone.
 fn release_ballast(config: &Config) {
-    let dir = MemberDir::of(config);
-    [dir.path(), dir.wal_dir()].into_iter().for_each(ballast::release_for_start);
+    let member_dir = MemberDir::of(config);
+    for dir in [member_dir.path(), member_dir.wal_dir()] {
+        if ballast::is_too_full_for_start(dir) && member_dir.check_is_unused().is_ok() {
+            ballast::release_for_start(dir);
+        }
+    }
 }
 
 /// Reloads the files from the outset: a corrected certificate may be what ends the wait for other members.
@@ -311,7 +315,7 @@ struct RunningMember {
     /// Dropping it stops the periodic threads.
     stop: Sender<()>,
     /// Held until everything else has stopped.
-    _lock: File,
+    _lock: DirLock,
 }
 
 /// The data and settings that a member's threads start with.

@@ -137,6 +137,8 @@ pub(super) fn run(
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);
     let (member_dir, status) = (MemberDir::pin_data(config)?, StatusReport::new(&staged.member.data_dir));
+    // On NFS, the lock of a directory is known only to its own host.
+    member_dir.check_is_unused()?;
     let mut mirror =
         EtcdMirror { config, limits, security, signals, etcd, staged, member_dir, status, ports_refused: None };
     set_deferred(true);
@@ -322,7 +324,7 @@ impl EtcdMirror<'_> {
 
     /// Puts the copy in the place of etcd's files.
     fn take_over(&self, replica: Replica, stopped: Stopwatch) -> Result<DataDir> {
-        let lock = self.member_dir.lock(dir::LOCK_TIMEOUT)?;
+        let lock = self.member_dir.lock_beside_own_store(dir::LOCK_TIMEOUT)?;
         let database = &self.etcd.database.0;
         takeover::record_fingerprint(&MemberDir::of(&self.staged), database)?;
         let bytes = kuorum_snapshot::database_bytes(database).with_context(|| database.display().to_string())?;

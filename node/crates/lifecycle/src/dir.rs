@@ -1,7 +1,7 @@
 //! [`MemberDir`] owns the data directory: the names of its files, its markers, its lock, and every deletion in it.
 //!
 //! ```text
-//! <data-dir>/member/lock           held while a process serves this directory; also the fence (see `fence`)
+//! <data-dir>/member/lock           held while a process uses this directory (see `lock`); also the fence (see `fence`)
 //! <data-dir>/member/wal/           the WAL, in etcd's format (or --wal-dir)
 //! <data-dir>/member/store/         the state machine, or one that `current` names (see `current`)
 //! <data-dir>/member/set-aside-N/   former data of this member (see `set_aside`)
@@ -18,6 +18,7 @@ pub mod current;
 pub mod fence;
 mod founding;
 pub mod known_peers;
+mod lock;
 mod markers;
 mod pinning;
 mod rebuilding;
@@ -27,15 +28,12 @@ mod set_aside;
 mod wal_location;
 
 use std::ffi::OsString;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
-use kuorum_base::clock::Stopwatch;
+use anyhow::{Result, bail};
 use kuorum_base::files::{self, ballast, pinned};
 use kuorum_base::warn;
 use kuorum_config::Config;
@@ -43,22 +41,20 @@ use kuorum_member::layout::MEMBER;
 pub(crate) use kuorum_member::layout::WAL;
 pub use kuorum_member::layout::{Marker, STORE_TEMPORARY};
 use kuorum_raft::consensus::effects::LogConflict;
-use kuorum_state::cluster::{Level, MemberId, MemberIdentity};
+use kuorum_state::cluster::{MemberId, MemberIdentity};
 use kuorum_store::storage;
 use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::founding::RestoreRecord;
+pub(crate) use self::lock::retry_lock;
+pub use self::lock::{DirLock, LOCK_TIMEOUT};
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;
 pub use self::set_aside::{CopyRecord, SetAside};
 pub(crate) use self::wal_location::end_of;
 use crate::error::{FileError, at};
 use crate::plan::DirNames;
-
-/// How long a start waits for the previous process to release its files, which happens after it releases its ports.
-pub const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-const LOCK_POLL: Duration = Duration::from_millis(20);
 
 pub(crate) const LOCK: &str = "lock";
 /// etcd's directory for its database. Kuorum has a text file of this name, which keeps etcd from starting on its WAL.
@@ -238,28 +234,6 @@ impl MemberDir {
         Log::read(&disk).ok()
     }
 
-    /// Locks the data directory until the returned file is dropped. Waits up to `timeout` for another process to
-    /// release it. Refuses a directory whose feature level this build does not know.
-    pub fn lock(&self, timeout: Duration) -> Result<File> {
-        let path = &self.path.join(LOCK);
-        let shown = path.display();
-
-        // Above feature level 0, `lock` is a directory, which can only be opened for reading.
-        let is_fence = fence::read(path)? > Level(0) || path.is_dir();
-        let opened = if is_fence { File::open(path) } else { File::create(path) };
-        let file = opened.map_err(|error| anyhow!("{shown}: not writable ({error}); use another --data-dir"))?;
-
-        match retry_lock(timeout, || file.try_lock()) {
-            Ok(()) => Ok(file),
-            Err(TryLockError::WouldBlock) => {
-                bail!("{shown}: another process serves this data directory; stop it or use another --data-dir")
-            }
-            Err(TryLockError::Error(error)) => {
-                bail!("{shown}: can't be locked ({error}); put --data-dir on a file system that supports file locks")
-            }
-        }
-    }
-
     /// Makes the entries of the directory `member` durable.
     pub fn sync(&self) -> Result<(), FileError> {
         sync_dir(&self.path)
@@ -337,18 +311,6 @@ pub fn make_dir(path: &Path) -> Result<()> {
         bail!("{}: a file stands where a directory is needed; move it or use another --data-dir", path.display());
     }
     bail!("{}: can't make the directory ({error}); make it writable or use another --data-dir", path.display())
-}
-
-/// Retries a lock until the timeout, since the process that holds it may be about to exit.
-pub(crate) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLockError>) -> Result<(), TryLockError> {
-    let waiting = Stopwatch::start();
-    loop {
-        let locked = lock();
-        if !matches!(locked, Err(TryLockError::WouldBlock)) || waiting.elapsed() >= timeout {
-            return locked;
-        }
-        thread::sleep(LOCK_POLL);
-    }
 }
 
 /// Returns whether a rename between the directories would cross file systems.

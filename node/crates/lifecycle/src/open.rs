@@ -12,7 +12,7 @@
 
 mod fit;
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
@@ -37,7 +37,7 @@ use kuorum_wal::{Disk, FileDisk, HardState, Index, Log, Metadata, Recovered, Sna
 
 use self::fit::StoreFit;
 use crate::dir::current::{self, StoreInUse};
-use crate::dir::{self, Marker, MemberDir, fence, known_peers};
+use crate::dir::{self, DirLock, Marker, MemberDir, fence, known_peers};
 use crate::error::CorruptionError;
 use crate::peers::members::is_known_here;
 use crate::recovery;
@@ -63,13 +63,13 @@ pub struct DataDir {
     /// The feature level at which this member meant to begin its cluster. 0 if it is not an initial member.
     pub founder_level: Level,
     /// Released when the process ends.
-    pub lock: File,
+    pub lock: DirLock,
 }
 
 impl DataDir {
     /// Opens the WAL and the store of a directory that has at least one of them, and checks that they belong together.
     /// Completes an interrupted first start or snapshot install. `lock` is the directory's lock.
-    pub(crate) fn open(config: &Config, limits: MvccLimits, fence: Fence, lock: File) -> Result<Self> {
+    pub(crate) fn open(config: &Config, limits: MvccLimits, fence: Fence, lock: DirLock) -> Result<Self> {
         let dir = MemberDir::of(config);
         let StoreInUse { store: store_name, mark } = current::read(&dir)?;
         let store_dir = dir.path().join(&store_name);

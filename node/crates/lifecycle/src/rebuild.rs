@@ -8,7 +8,6 @@
 
 mod running_pod;
 
-use std::fs::File;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -16,7 +15,7 @@ use kuorum_config::{Config, Options, Url};
 use kuorum_member::flags;
 use kuorum_state::cluster::{ClusterId, MemberId, MemberIdentity};
 
-use crate::dir::{Marker, MemberDir, RebuildProgress, known_peers};
+use crate::dir::{DirLock, Marker, MemberDir, RebuildProgress, known_peers};
 use crate::peers::{QUICK_TIMEOUT, joining, poll};
 use crate::plan::{self, Peer, Plan, Rebuild, RebuildRequest, WaitReason};
 use crate::{discovery, takeover};
@@ -186,7 +185,7 @@ struct Locked {
     config: Config,
     dir: MemberDir,
     _location: takeover::DataLocation,
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl Locked {

@@ -149,6 +149,10 @@ pub fn find(config: &Config) -> Result<DataLocation> {
     if database.exists() {
         locks.push(lock_path(&database, File::try_lock_shared, "an etcd runs on")?);
     }
+    // On NFS, the lock of a directory is known only to its own host.
+    for place in [config, &legacy, &staged] {
+        MemberDir::of(place).check_is_unused()?;
+    }
 
     for relocated in [&legacy, &staged] {
         let dir_move = DirMove::new(relocated, config);

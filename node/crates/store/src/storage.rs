@@ -51,6 +51,7 @@ use bytes::Bytes;
 pub use self::batch::WriteBatch;
 use self::batch::{LargeVersion, Writes};
 pub(crate) use self::cache_sizes::CacheSizes;
+pub use self::corruption::is_open;
 pub use self::error::{FileFault, StorageError};
 use self::fjall_engine::RunningEngine;
 pub use self::garbage::UnscannedHistory;

@@ -6,7 +6,6 @@
 //! entries as after a restart.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use anyhow::{Context as _, Result};
 use kuorum_backup::restore_input::InitialRaftState;
 use kuorum_base::clock::Stopwatch;
 use kuorum_config::Config;
-use kuorum_lifecycle::dir::{MemberDir, current, fence, new_wal_metadata};
+use kuorum_lifecycle::dir::{DirLock, MemberDir, current, fence, new_wal_metadata};
 use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::restore;
@@ -170,7 +169,7 @@ impl Replica {
     }
 
     /// The open data directory, once the WAL has been moved to the place that `config` names.
-    pub(super) fn into_data_dir(self, config: &Config, lock: File) -> Result<DataDir> {
+    pub(super) fn into_data_dir(self, config: &Config, lock: DirLock) -> Result<DataDir> {
         let dir = MemberDir::pin(config)?;
         let disk = FileDisk::open(dir.wal_dir()).with_context(|| dir.wal_dir().display().to_string())?;
         let Tail { before, entries, hard_state, .. } = self.tail;

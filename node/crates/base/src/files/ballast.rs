@@ -32,12 +32,14 @@ pub fn release_for_store() {
     DiskSpace::of_process().release_for_store();
 }
 
-/// Frees the space of the ballast in `dir` if a start would find the disk full.
+/// Returns whether a start would find the disk of `dir` full.
+pub fn is_too_full_for_start(dir: &Path) -> bool {
+    DiskSpace::of_process().free_bytes(dir) < START_BYTES_MIN
+}
+
+/// Frees the space of the ballast in `dir`, which an earlier process has made.
 pub fn release_for_start(dir: &Path) {
-    let space = DiskSpace::of_process();
-    if space.free_bytes(dir) < START_BYTES_MIN {
-        space.disks().remove_ballast(dir);
-    }
+    DiskSpace::of_process().disks().remove_ballast(dir);
 }
 
 /// The disk space that the ballast in `dir` holds.

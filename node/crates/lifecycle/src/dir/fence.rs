@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! member/lock            level 0: a file
-//! member/lock/level-N    level N: a directory, with a note for people
+//! member/lock/level-N    level N: a directory, with a note for people about each level that it has had
 //! ```
 //!
 //! Builds from before feature levels read no marker. But each creates the file `lock` before it changes anything,
@@ -11,7 +11,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use kuorum_base::files::{self, ballast};
@@ -20,6 +20,7 @@ use kuorum_config::Config;
 use kuorum_member::flags::level_max;
 use kuorum_state::cluster::{Fence, Level};
 
+use super::lock::{DirLock, try_lock};
 use super::{LOCK, MemberDir};
 
 /// The name of the directory until it replaces the file.
@@ -31,19 +32,43 @@ const NOTE: &str = "The data here needs the feature level in this file's name. B
 /// Reads the feature level of the fence at `lock`, which is 0 without a fence. Refuses a level that this build does not
 /// know.
 pub(super) fn read(lock: &Path) -> Result<Level> {
-    let mut marked = Level(0);
+    let notes = notes(lock).with_context(|| lock.display().to_string())?;
+    let marked = notes.last().map_or(Level(0), |(level, _)| *level);
+    Ok(marked.check_known(format_args!("{}: the data directory", lock.display()))?)
+}
+
+/// Returns the path of the note with the lowest level, if the fence has any. A fence only gains notes of higher levels,
+/// so that stays the same file.
+pub(super) fn oldest_note(lock: &Path) -> Option<PathBuf> {
+    let (_, path) = notes(lock).ok()?.into_iter().next()?;
+    Some(path)
+}
+
+/// Returns the path for a note that keeps no build out.
+pub(super) fn note_of_no_level(lock: &Path) -> PathBuf {
+    note_path(lock, Level(0))
+}
+
+fn note_path(lock: &Path, level: Level) -> PathBuf {
+    lock.join(format!("{PREFIX}{level}"))
+}
+
+/// Returns the notes of the fence at `lock`, sorted by their levels.
+fn notes(lock: &Path) -> io::Result<Vec<(Level, PathBuf)>> {
+    let mut notes = Vec::new();
     if lock.is_dir() {
-        for entry in fs::read_dir(lock).with_context(|| lock.display().to_string())? {
-            let name = entry.with_context(|| lock.display().to_string())?.file_name();
-            if let Some(number) = name.to_str().and_then(|name| name.strip_prefix(PREFIX))
+        for entry in fs::read_dir(lock)? {
+            let entry = entry?;
+            if let Some(number) = entry.file_name().to_str().and_then(|name| name.strip_prefix(PREFIX))
                 && let Some(level) = Level::from_record(number.as_bytes())
             {
-                marked = marked.max(level);
+                notes.push((level, entry.path()));
             }
         }
     }
 
-    Ok(marked.check_known(format_args!("{}: the data directory", lock.display()))?)
+    notes.sort();
+    Ok(notes)
 }
 
 /// Opens the fence of a data directory whose lock this process holds.
@@ -85,26 +110,25 @@ fn check_accepted(config: &Config, level: Level) -> Result<()> {
 
 /// Writes the fence for `level` durably. The first fence is a directory that replaces the file `lock`. It is locked
 /// before that, and pushed to `held`, which keeps the lock.
-fn write(member_dir: &MemberDir, level: Level, held: &mut Vec<File>) -> io::Result<()> {
+fn write(member_dir: &MemberDir, level: Level, held: &mut Vec<DirLock>) -> io::Result<()> {
     let lock = &member_dir.path.join(LOCK);
     let is_first = !lock.is_dir();
     let dir = if is_first { lock.with_file_name(TEMPORARY) } else { lock.to_owned() };
 
     fs::create_dir_all(&dir)?;
     ballast::retry_if_full(files::is_no_space, || {
-        let mut note = File::create(dir.join(format!("{PREFIX}{level}")))?;
+        let mut note = File::create(note_path(&dir, level))?;
         note.write_all(NOTE.as_bytes())?;
         note.sync_all()
     })?;
-    let opened = File::open(&dir)?;
-    opened.sync_all()?;
+    File::open(&dir)?.sync_all()?;
 
     if is_first {
-        opened.try_lock()?;
+        let locked = try_lock(&dir)?;
         // A directory can't be renamed over a file. A crash in between leaves no fence, and none was confirmed.
         member_dir.remove_lock_file()?;
         fs::rename(&dir, lock)?;
-        held.push(opened);
+        held.push(locked);
     }
 
     let parent = lock.with_file_name(".");
@@ -131,6 +155,7 @@ mod tests {
         first.1.raise(Level(1)).unwrap();
         assert_eq!(File::create(&lock).unwrap_err().kind(), ErrorKind::IsADirectory, "as older builds lock");
         assert!(take_lock().unwrap_err().contains("another process serves"));
+        assert!(File::open(lock.join("level-1")).unwrap().try_lock().is_err(), "as another host on NFS locks");
         drop(first);
 
         assert_eq!(open(&config(&[&data_dir])).unwrap().marked(), Level(1));

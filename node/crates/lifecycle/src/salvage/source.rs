@@ -1,7 +1,7 @@
 //! Finds the store and the WAL in a data directory, and checks that they belong together. It trusts no marker file.
 
 use std::fmt;
-use std::fs::{self, File, TryLockError};
+use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use kuorum_store::mvcc::salvage::{Base, CorruptStore};
 use kuorum_wal::{Disk, FileDisk, Index, MemDisk, WalCorruption, WalRemains};
 
 use super::SalvageError;
+use crate::dir::{DirLock, MemberDir};
 
 const FIRST_STORE: &str = "store";
 
@@ -46,7 +47,7 @@ pub(super) struct Remains {
     pub(super) wal: WalRemains,
     pub(super) wal_fault: Option<WalFault>,
     /// Keeps a member from starting meanwhile.
-    _lock: Option<File>,
+    _lock: DirLock,
 }
 
 impl SalvageSource {
@@ -95,13 +96,9 @@ impl SalvageSource {
     /// If a member runs there, the directory has no data of Kuorum, or the WAL directory is missing.
     pub(super) fn read(&self) -> Result<Remains, SalvageError> {
         let member_dir = self.data_dir.join("member");
-        // A restored directory has no lock yet.
-        let lock = File::open(member_dir.join("lock")).ok();
-        if let Some(lock) = &lock
-            && let Err(TryLockError::WouldBlock) = lock.try_lock_shared()
-        {
+        let Some(lock) = MemberDir::within(&self.data_dir).lock_for_reading() else {
             return Err(SalvageError::InUse(self.data_dir.clone()));
-        }
+        };
 
         let stores = store_names(&member_dir)?;
         if stores.is_empty() && member_dir.join("snap/db").is_file() {

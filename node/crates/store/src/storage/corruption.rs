@@ -34,24 +34,26 @@ const BLOCK_HEADER_BYTES: usize = 4 + 1 + 16 + 4 + 4 + 4;
 
 const CHECKSUM_MISMATCH: &str = "checksum mismatch";
 
+/// Returns whether any process has this store open, on any host. The probe is a shared lock, because NFS grants an
+/// exclusive one only on a file that is open for writing.
+pub fn is_open(store: &Path) -> bool {
+    let Ok(lock) = File::open(store.join(LOCK)) else { return false };
+    matches!(lock.try_lock_shared(), Err(fs::TryLockError::WouldBlock))
+}
+
 /// Checks that no other process has the store open, and verifies the manifests and the ends of their tables.
 ///
 /// # Errors
 /// `CorruptFile`, with the file and the offset.
 pub(super) fn check_before_open(store: &Path) -> Result<(), StorageError> {
     // No file may change while another process has the store open.
-    if let Ok(lock) = File::open(store.join(LOCK)) {
-        let is_held = |_| {
-            let is_held = matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock));
-            if is_held {
-                std::thread::sleep(LOCK_PAUSE);
-            }
-            is_held
-        };
-        if (0..LOCK_TRIES).all(is_held) {
+    let mut tries = 0;
+    while is_open(store) {
+        tries += 1;
+        if tries == LOCK_TRIES {
             return Err(StorageError::Open { path: store.to_owned(), source: Box::new(fjall::Error::Locked) });
         }
-        lock.unlock().ok();
+        std::thread::sleep(LOCK_PAUSE);
     }
     check_listed(store, |path, _| table_contents::check(path))
 }

@@ -18,6 +18,7 @@ pub mod space;
 pub mod text;
 pub mod unsynced;
 
+use std::ffi::OsStr;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::LazyLock;
@@ -42,6 +43,16 @@ const PEER_FILES: FileShare = FileShare { divisor: 8, min: 16, max: 64 };
 const CLIENT_DIVISOR: u64 = 4;
 /// Connections to the metrics URL.
 const METRICS_FILES: FileShare = FileShare { divisor: 16, min: 8, max: 32 };
+
+/// The beginnings of the names under which NFS, SMB and FUSE keep a deleted file for as long as it is open.
+const LEFTOVER_PREFIXES: [&str; 3] = [".nfs", ".smbdelete", ".fuse_hidden"];
+
+/// Whether a name is that of a file that was deleted while it was open. A crash of the host leaves such a file behind,
+/// and so does a copy of its directory.
+pub fn is_leftover_of_deletion(name: impl AsRef<OsStr>) -> bool {
+    let name = name.as_ref().as_encoded_bytes();
+    LEFTOVER_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+}
 
 /// Whether the error means that a disk, or a checksumming file system, cannot read back what was written.
 pub fn is_unreadable(error: &io::Error) -> bool {

@@ -245,7 +245,9 @@ impl MemberDir {
         for dir in [&self.path, &self.wal_dir] {
             let Ok(entries) = fs::read_dir(dir) else { continue };
             for entry in entries.flatten() {
-                listing.push((entry.file_name(), entry.ino()));
+                if !files::is_leftover_of_deletion(entry.file_name()) {
+                    listing.push((entry.file_name(), entry.ino()));
+                }
             }
         }
 
@@ -333,7 +335,8 @@ pub(crate) fn first_unused_path(dir: &Path, prefix: &str) -> PathBuf {
     paths.find(|path| !path.exists()).expect("a directory has fewer than 2^32 entries")
 }
 
-/// Returns the sorted names in a directory. A missing directory has none.
+/// Returns the sorted names in a directory, without the deleted files that a network file system still shows. A missing
+/// directory has none.
 pub(crate) fn names(dir: &Path) -> Result<Vec<String>, FileError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if is_missing(&error) => return Ok(Vec::new()),
@@ -343,7 +346,9 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>, FileError> {
     let mut names = Vec::new();
     for entry in entries {
         let name = entry.map_err(at(dir))?.file_name();
-        names.push(name.to_string_lossy().into_owned());
+        if !files::is_leftover_of_deletion(&name) {
+            names.push(name.to_string_lossy().into_owned());
+        }
     }
     names.sort();
     Ok(names)

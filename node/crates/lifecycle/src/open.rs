@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::thread;
 
 use anyhow::{Context as _, Result, bail};
+use kuorum_base::files::is_leftover_of_deletion;
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_member::flags::{identity_from_flags, log_options, members_from_flags, url_texts};
@@ -293,7 +294,7 @@ fn open_wal(config: &Config, member_dir: &MemberDir, mark: Option<&SnapshotMark>
         );
     }
     for name in &recovered.foreign {
-        if !dir::is_known_beside_wal(name) {
+        if !dir::is_known_beside_wal(name) && !is_leftover_of_deletion(name) {
             warn!("found a file that is not a WAL segment; it is left alone", path = wal_dir.join(name));
         }
     }

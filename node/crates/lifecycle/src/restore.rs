@@ -235,7 +235,7 @@ fn check_is_new(config: &Config) -> Result<()> {
 
     let data_dir = &config.member.data_dir;
     let has_entries = storage::has_entries(data_dir).with_context(|| data_dir.display().to_string())?;
-    if has_entries {
+    if has_entries && !has_only(data_dir, &[]) {
         if is_interrupted(data_dir) {
             return Ok(());
         }
@@ -262,14 +262,7 @@ fn is_interrupted(data_dir: &Path) -> bool {
 
 /// Returns whether a directory is readable, and each of its entries has one of these names.
 fn has_only(dir: &Path, names: &[&str]) -> bool {
-    let Ok(entries) = fs::read_dir(dir) else { return false };
-    for entry in entries {
-        let Ok(entry) = entry else { return false };
-        if !names.iter().any(|name| entry.file_name() == *name) {
-            return false;
-        }
-    }
-    true
+    dir.is_dir() && dir::names(dir).is_ok_and(|found| found.iter().all(|name| names.contains(&name.as_str())))
 }
 
 /// Refuses a directory that has the marker of an interrupted restore, although its member has served. A careless copy

@@ -20,7 +20,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_base::files::pinned;
+use kuorum_base::files::{is_leftover_of_deletion, pinned};
 use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
@@ -239,7 +239,8 @@ fn first_name(dir: &Path, is_match: impl Fn(&str) -> bool) -> io::Result<Option<
     let mut matching = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name();
-        if is_match(&name.to_string_lossy()) {
+        // NFS refuses to rename a deleted file that is still open.
+        if is_match(&name.to_string_lossy()) && !is_leftover_of_deletion(&name) {
             matching.push(name);
         }
     }

@@ -96,6 +96,7 @@ impl RunningEngine {
         foreign::refuse(path)?;
         tables::with_deferred_deletes(path, || {
             corruption::check_before_open(path)?;
+            foreign::move_leftovers_aside(path)?;
             fixed_files::restore(path)?;
             let has_records = journal::check(path)?;
             Self::start(path, make_filter, options, has_records).map_err(|error| corruption::name_table(path, error))

@@ -245,7 +245,7 @@ fn recover(context: &Context, dir: &LocalPath, wal: Option<&Reader>) -> BackupSt
 /// Records `--force-new-cluster`, so that this member's next backups are kept apart from the old cluster's, as a new
 /// branch. `dir` holds the backup state. Call it before the threads start.
 pub fn record_force(dir: &Path, point: ForcePoint) -> io::Result<()> {
-    std::fs::create_dir_all(dir)?;
+    kuorum_base::files::create_private_dir(dir)?;
     BackupState::read(&LocalPath::on_disk(dir)).set_forced(point)
 }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kuorum_base::files;
 use kuorum_base::files::unsynced::UnsyncedBytes;
 
 use crate::ignore_not_found;
@@ -102,7 +103,7 @@ impl LocalPath {
 
 impl LocalFiles for DiskFiles {
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        fs::create_dir_all(dir)?;
+        files::create_private_dir(dir)?;
         fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
     }
 
@@ -129,8 +130,8 @@ impl LocalFiles for DiskFiles {
 
     fn replace(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         let temporary = path.with_added_extension("part");
-        kuorum_base::files::replace(path, &temporary, content, true)?;
-        Ok(())
+        files::replace(path, &temporary, content, true)?;
+        self.sync(path.parent().expect("the path of a file has a parent"))
     }
 }
 

@@ -183,7 +183,8 @@ fn in_pinned_dir(
     dir.discard_download()?;
 
     // Opening a large snapshot takes minutes, and another process may have started here meanwhile.
-    if !has_only(dir.path(), &[dir::LOCK, Marker::Restoring.name(), MARKER_TEMPORARY]) || dir.has_wal()? {
+    let leftovers = [dir::LOCK, fence::TEMPORARY, Marker::Restoring.name(), MARKER_TEMPORARY];
+    if !has_only(dir.path(), &leftovers) || dir.has_wal()? {
         bail!(
             "data-dir {:?} or wal-dir {:?} has other data: name ones that are new or empty",
             dir.data_dir(),

@@ -24,7 +24,7 @@ use super::lock::{DirLock, try_lock};
 use super::{LOCK, MemberDir};
 
 /// The name of the directory until it replaces the file.
-pub(super) const TEMPORARY: &str = "lock.new";
+pub(crate) const TEMPORARY: &str = "lock.new";
 const PREFIX: &str = "level-";
 const NOTE: &str = "The data here needs the feature level in this file's name. Builds of Kuorum that do not \
     know that level would corrupt the data, so this directory keeps them from starting. Do not remove it.\n";

@@ -357,10 +357,13 @@ impl MemberDir {
 
 /// Returns whether an entry of `member` is a store, describes one, or is a work file for one.
 fn belongs_to_a_store(name: &str) -> bool {
+    // A crash leaves the temporary file of the marker that was being written.
+    let marker_name = name.strip_suffix(".tmp").unwrap_or(name);
+
     current::is_known(name)
         || name == STORE_TEMPORARY
         || name == BACKUP
-        || STORE_MARKERS.iter().any(|marker| marker.name() == name)
+        || STORE_MARKERS.iter().any(|marker| marker.name() == marker_name)
         || name.starts_with(external_sort::FILE_PREFIX)
 }
 

@@ -1,16 +1,19 @@
 //! Fails one read, write or sync of the files below a directory.
 //!
-//! This program defines `write`, `pwrite64` and `pread64` itself, like the syncs of [`super::disk`]. Appends to value
-//! files do not go through libc. Their failure only keeps a value in its record.
+//! This library defines `write`, `pwrite64` and `pread64` too. Appends to value files do not go through libc. Their
+//! failure only keeps a value in its record.
 
 use std::ffi::{c_int, c_void};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
 /// One for each running test.
 static ARMED: Mutex<Vec<Armed>> = Mutex::new(Vec::new());
+/// Until a fault is armed, a write takes no lock. A member writes in its signal handler, where a lock could hang.
+static WAS_ARMED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
@@ -31,13 +34,9 @@ struct Armed {
 
 /// Runs `work`, in which the step after `skipped` others fails with `errno`. Also returns that call, if it came. Reads
 /// never meet a full disk.
-pub fn inject<T>(
-    root: &Path,
-    errno: c_int,
-    skipped: usize,
-    work: impl FnOnce() -> T,
-) -> (T, Option<(Call, PathBuf)>) {
+pub fn inject<T>(root: &Path, errno: c_int, skipped: usize, work: impl FnOnce() -> T) -> (T, Option<(Call, PathBuf)>) {
     let root = root.canonicalize().unwrap();
+    WAS_ARMED.store(true, Ordering::SeqCst);
     ARMED.lock().push(Armed { root: root.clone(), errno, skipped, seen: Vec::new(), failed: None });
     let outcome = work();
     (outcome, ARMED.lock().extract_if(.., |armed| armed.root == root).next().unwrap().failed)
@@ -45,6 +44,9 @@ pub fn inject<T>(
 
 /// Whether this call fails. If so, `errno` is set.
 pub(crate) fn fails(call: Call, descriptor: c_int) -> bool {
+    if !WAS_ARMED.load(Ordering::SeqCst) {
+        return false;
+    }
     let mut all = ARMED.lock();
     let Some(path) = (!all.is_empty()).then(|| fs::read_link(format!("/proc/self/fd/{descriptor}")).ok()).flatten()
     else {

@@ -59,6 +59,10 @@ blackbox-full: oracle ## the tests of the binary, with many more kills and fault
 		KUORUM_DISK_ROUNDS=200 KUORUM_MOUNT_ROUNDS=100 KUORUM_RANDOM_REQUESTS=100000 KUORUM_LOCK_TRIES=100000 \
 		KUORUM_PROCEDURES=all TEST_TIMEOUT_MINUTES=240
 
+# Every cut of every kind of start: an hour on two cores. `make test-all` tries six of each. More jobs only make the members wait for the CPU.
+power-cuts: oracle ## cut the power before every sync of every kind of start
+	$(MAKE) long-test TESTS=start::power_cut:: KUORUM_POWER_CUTS=1000 JOBS=3 TEST_TIMEOUT_MINUTES=120
+
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes.
 # Shorter: make soak SOAK='--minutes 5'
 SOAK ?=
@@ -224,6 +228,6 @@ $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum |
 client-libraries: suite-binary oracle ## the test suites of client libraries
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
 
-.PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full soak upgrade-test compat deployment-test takeover-test webdav-test
+.PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full power-cuts soak upgrade-test compat deployment-test takeover-test webdav-test
 .PHONY: azure-test bench latency-test bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
 .PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd

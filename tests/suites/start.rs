@@ -2,6 +2,7 @@
 
 pub(crate) mod member_directory;
 mod network_file_system;
+mod power_cut;
 mod refusals;
 mod restart;
 mod scripts;

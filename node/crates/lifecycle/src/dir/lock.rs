@@ -10,7 +10,7 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -35,6 +35,8 @@ pub(super) enum LockError {
     /// Another process has it.
     Held,
     Unwritable(io::Error),
+    /// This note of the fence can't be opened for writing, and the file system grants no lock without that.
+    UnwritableNote(PathBuf, io::Error),
     Unsupported(io::Error),
 }
 
@@ -61,6 +63,9 @@ impl MemberDir {
                 Err(LockError::Held) if waiting.elapsed() < timeout => thread::sleep(LOCK_POLL),
                 Err(LockError::Held) => return Err(self.in_use_error()),
                 Err(LockError::Unwritable(error)) => bail!("{shown}: not writable ({error}); use another --data-dir"),
+                Err(LockError::UnwritableNote(note, error)) => {
+                    bail!("{}: not writable ({error}); make it writable for the user that runs Kuorum", note.display())
+                }
                 Err(LockError::Unsupported(error)) => {
                     bail!(
                         "{shown}: can't be locked ({error}); put --data-dir on a file system that supports file locks"
@@ -122,9 +127,24 @@ pub(super) fn try_lock(path: &Path) -> Result<DirLock, LockError> {
 
     let dir = try_lock_file(File::open(path), path)?;
     let note_path = fence::oldest_note(path).unwrap_or_else(|| fence::note_of_no_level(path));
-    let opened = File::options().write(true).create(true).truncate(false).open(&note_path);
-    let note = try_lock_file(opened, &note_path)?;
+    let note = try_lock_note(&note_path)?;
     Ok(DirLock { _files: vec![dir, note] })
+}
+
+/// Locks a note of the fence. Older builds never wrote to it, so it may be read-only, or belong to root.
+fn try_lock_note(path: &Path) -> Result<File, LockError> {
+    let write_error = match File::options().write(true).create(true).truncate(false).open(path) {
+        Ok(file) => return try_lock_file(Ok(file), path),
+        Err(error) => error,
+    };
+
+    // A local file system also locks a file that is open for reading.
+    match try_lock_file(File::open(path), path) {
+        Err(LockError::Unwritable(_) | LockError::Unsupported(_)) => {
+            Err(LockError::UnwritableNote(path.to_owned(), write_error))
+        }
+        locked => locked,
+    }
 }
 
 /// Locks a file that was just opened at `path`.
@@ -158,7 +178,7 @@ impl From<LockError> for io::Error {
     fn from(error: LockError) -> Self {
         match error {
             LockError::Held => ErrorKind::WouldBlock.into(),
-            LockError::Unwritable(error) | LockError::Unsupported(error) => error,
+            LockError::Unwritable(error) | LockError::UnwritableNote(_, error) | LockError::Unsupported(error) => error,
         }
     }
 }
@@ -194,6 +214,16 @@ mod tests {
         drop(lock);
         let _reading = dir.lock_for_reading().unwrap();
         assert!(dir.lock(Duration::ZERO).unwrap_err().to_string().contains("another process serves"));
+    }
+
+    #[test]
+    fn a_note_that_can_only_be_read_is_locked_too() {
+        // Root may write to any file, but not to a directory.
+        let home = tempfile::tempdir().unwrap();
+        let note = home.path().join("member/lock/level-4");
+        fs::create_dir_all(&note).unwrap();
+        let _lock = locked_with(home.path(), &[]);
+        assert!(is_locked(&note));
     }
 
     #[test]

@@ -345,6 +345,7 @@ fn plan_after_interrupted_force(situation: &Situation<'_>, own: &OwnData) -> Pla
     match forcing::plan(situation, own) {
         // The usual refusal advises a start without the flag, which this member would refuse too.
         Plan::RefuseForce(_) => Plan::RefuseForce(WaitReason::ForceInterrupted),
+        Plan::Refuse(WaitReason::ForceWasRefused) => Plan::Refuse(WaitReason::ForceInterrupted),
         plan => plan,
     }
 }

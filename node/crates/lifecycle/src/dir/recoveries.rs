@@ -169,3 +169,31 @@ impl MemberDir {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A voter beside a standby, as this release records it.
+    const INTENT: &str = r#"{"role":"member","standbys":[],"is_flag_spent":false,"is_repetition":false,
+        "may_have_rival":true,"revision":51,"bump":2000000000,"revision_before_bump":51,"notifies_clients":true,
+        "keeps_history":false}"#;
+
+    #[test]
+    fn the_decision_of_a_forced_start_counts_only_if_its_record_is_intact() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = MemberDir::within(home.path());
+        dir.make().unwrap();
+        assert!(!dir.forcing().unwrap().has_begun());
+
+        let intent: ForceIntent = serde_json::from_str(INTENT).unwrap();
+        dir.record_force(&intent).unwrap();
+        assert_eq!(dir.forcing().unwrap().intent(), Some(&intent));
+
+        let flipped = dir.read(Marker::Forcing).unwrap().unwrap().replace("2000000000", "1000000000");
+        for text in [flipped.as_str(), ""] {
+            dir.write(Marker::Forcing, text).unwrap();
+            assert!(matches!(dir.forcing().unwrap(), Forcing::Undecided), "{text}");
+        }
+    }
+}

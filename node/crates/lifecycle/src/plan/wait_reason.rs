@@ -450,7 +450,8 @@ impl WaitReason {
             ),
             Self::ForceInterrupted => format!(
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
-                 `{allow_force}`, and start with --force-new-cluster again"
+                 `{allow_force}`, and start with --force-new-cluster again, together with any --notify-clients or \
+                 --bump-revision of the interrupted start"
             ),
             Self::RestoreInterrupted => "restore again, with --restore-from and --notify-clients".to_owned(),
             Self::AlreadyBootstrapped(member) => format!(

@@ -8,9 +8,10 @@ use kuorum_member::member_state::WaitReport;
 
 use super::inspection::{Inspection, Opened};
 use super::{DISK_RETRY_DELAY, Start, StartParts, Step};
-use crate::dir::MemberDir;
+use crate::dir::{Marker, MemberDir};
 use crate::plan::{
-    BumpRequest, Caller, ForceAttempt, ForceFacts, ForceFlag, ForceIntent, ForcedRole, Peer, WaitReason, high_water_of,
+    BumpRequest, Caller, ForceAttempt, ForceFacts, ForceFlag, ForceIntent, ForcedRole, Forcing, Peer, WaitReason,
+    high_water_of,
 };
 use crate::{force, peer_urls};
 
@@ -84,6 +85,14 @@ impl Start<'_> {
             return self.serve(Opened { location, data });
         };
 
+        if matches!(markers.forcing, Forcing::Undecided) && intent.bump == 0 {
+            warn!(
+                "the record of an interrupted forced start is missing or corrupt, so this start does not raise the \
+                 revision. If the interrupted start was to raise it, restart with both --force-new-cluster and \
+                 --notify-clients",
+                file = data.dir.marker_path(Marker::Forcing)
+            );
+        }
         if intent.is_flag_spent {
             self.parts.state.update(|state| state.has_leftover_force = false);
         }

@@ -22,7 +22,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{LastApplied, StoreWriter};
 use kuorum_wal::{EntryKind, Index, Log, LogEntry, Recovered, SnapshotMark};
 
-use crate::dir::{BACKUP, Marker, MemberDir, known_peers};
+use crate::dir::{BACKUP, Marker, known_peers};
 use crate::error::at;
 use crate::open::DataDir;
 use crate::plan::{ForceFlag, ForceIntent, ForcedRole};
@@ -117,23 +117,6 @@ fn fork_backups(data: &DataDir, history: &History, intent: &ForceIntent) -> Resu
     let backup_dir = data.dir.path().join(BACKUP);
     kuorum_backup::record_force(&backup_dir, point).map_err(at(&backup_dir))?;
     Ok(())
-}
-
-/// Returns the members that this one dropped when it was a standby. They are needed only for advice, so an unreadable
-/// record is logged and counts as empty.
-pub(crate) fn failed_over_from(dir: &MemberDir) -> Vec<Member> {
-    match dir.read_json(Marker::FailedOver) {
-        Ok(members) => members.unwrap_or_default(),
-        Err(error) => {
-            warn!(
-                "the record of the failover can't be read, so `kuorum status` can't print the steps back to the first \
-                 site; see \"Come back\" in the manual",
-                file = dir.marker_path(Marker::FailedOver),
-                error = error.to_string()
-            );
-            Vec::new()
-        }
-    }
 }
 
 /// Returns the members in the store, with the membership changes that only the WAL has.

@@ -53,18 +53,6 @@ pub struct LoneBootstrap {
     calls: Receiver<Handshake>,
 }
 
-/// Returns the finding of an earlier process that this directory holds a second cluster, or `None` if there is no such
-/// finding.
-pub(crate) fn finding(dir: &MemberDir) -> Result<Option<String>, FileError> {
-    let Some(text) = dir.read(Marker::SecondCluster)? else { return Ok(None) };
-    let finding = match text.trim_end().split_once('\n') {
-        Some((_peer_urls, finding)) => finding,
-        // A corrupt marker still counts.
-        None => "this member has lost its data",
-    };
-    Ok(Some(finding.to_owned()))
-}
-
 /// Removes the markers of a lone bootstrap, after `--force-new-cluster`. The operator has decided that this cluster of
 /// one stands, whoever calls.
 pub(crate) fn forget(dir: &MemberDir, identity: MemberIdentity) -> Result<(), FileError> {

@@ -17,7 +17,7 @@ use crate::error::Removed;
 use crate::plan::{Directory, Peer, Plan, Rebuild, WaitReason, high_water_of};
 use crate::running::standby;
 use crate::wait_log::log_cluster_mismatch;
-use crate::{force, open, peer_urls, rebuild};
+use crate::{open, peer_urls, rebuild};
 
 /// The pause between two polls of a member that waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -157,7 +157,7 @@ impl Start<'_> {
             state.is_restore_blocked = false;
             state.peer_url_mismatch = peer_url_mismatch;
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
-            state.failed_over_from = force::failed_over_from(&data.dir);
+            state.failed_over_from = data.dir.failed_over_from();
             state.force_flag_file = data.dir.has(Marker::ForceFlag).then(|| data.dir.force_flag_file());
         });
         Ok(Step::Done(Box::new(opened)))

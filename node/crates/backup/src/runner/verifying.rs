@@ -70,6 +70,12 @@ struct OwnRead {
     last_id: String,
 }
 
+/// A test restore that has matched this member's store.
+struct Verified {
+    restored: VerifyOutput,
+    took_ms: u64,
+}
+
 /// The reason why a check has not found the chain intact.
 enum CheckError {
     Corrupt(Vec<Finding>),
@@ -212,7 +218,11 @@ impl BackupRunner {
         self.verifier.failure = None;
         let mut corrupt = Vec::new();
         match outcome {
-            Ok(()) => {}
+            // Logging waits for the log's output. That wait is no part of the check, and must not lengthen the pause.
+            Ok(Some(Verified { restored, took_ms })) => {
+                info!("verified backup", id = restored.id, revision = restored.revision, "took-ms" = took_ms);
+            }
+            Ok(None) => {}
             Err(CheckError::Corrupt(findings)) => corrupt = findings,
             Err(CheckError::Failed(FailedCheck { cause, text })) => {
                 let failure = Failure::after(situation.failure, cause, now_ms);
@@ -279,12 +289,13 @@ impl BackupRunner {
     }
 
     /// Checks the tail and the chain. The chain is verified if that is needed and possible, and read otherwise.
+    /// Returns `None` if it was only read.
     fn check(
         &mut self,
         chosen: &mut ChosenTarget,
         chain: &[ExistingBackup],
         situation: &Situation,
-    ) -> Result<(), CheckError> {
+    ) -> Result<Option<Verified>, CheckError> {
         if let Some(id) = self.verifier.unread.take() {
             // If the download that failed last time fails again, nothing else is downloaded in vain.
             let finding = self.reread(&mut *chosen.target, &[id]).pop();
@@ -301,9 +312,12 @@ impl BackupRunner {
         let Some(keys) = keys else {
             self.read_chain(&mut *chosen.target, chain)?;
             self.record_intact(&mut *chosen.target, chain);
-            return Ok(());
+            return Ok(None);
         };
-        let Err(failed) = self.verify(chosen, chain, &keys) else { return Ok(()) };
+        let failed = match self.verify(chosen, chain, &keys) {
+            Ok(verified) => return Ok(verified),
+            Err(failed) => failed,
+        };
 
         // Corrupt bytes can make a restore fail in any way, so the checksums are read too. A retry that fails in the
         // same way need not read them again.
@@ -328,8 +342,14 @@ impl BackupRunner {
     }
 
     /// Restores a chain, compares it with this member's store, and writes a marker. If a compaction prevents the
-    /// comparison, the chain counts only as read. `keys` has the file keys of the chain, one per line.
-    fn verify(&mut self, chosen: &mut ChosenTarget, chain: &[ExistingBackup], keys: &str) -> Result<(), FailedCheck> {
+    /// comparison, the chain counts only as read, and the result is `None`. `keys` has the file keys of the chain, one
+    /// per line.
+    fn verify(
+        &mut self,
+        chosen: &mut ChosenTarget,
+        chain: &[ExistingBackup],
+        keys: &str,
+    ) -> Result<Option<Verified>, FailedCheck> {
         let deps = Arc::clone(&self.deps);
         if let Some(needed_bytes) = deps.env.lacks_space(chosen, total_bytes(chain)) {
             let needed_mib = needed_bytes.div_ceil(1 << 20);
@@ -355,17 +375,16 @@ impl BackupRunner {
         self.record_read(chain);
         if !is_proven {
             self.record_intact(&mut *chosen.target, chain);
-            return Ok(());
+            return Ok(None);
         }
 
-        let VerifyOutput { id, revision, compacted, hash, .. } = restored;
+        let VerifyOutput { revision, compacted, hash, .. } = restored;
         let content = json!({ "revision": revision, "compactRevision": compacted, "hash": hash });
         if let Err(failure) = self.mark_chain(&mut *chosen.target, chain, MarkerKind::Verified, content) {
             let text = format!("the test restore passed, but its result can't be written to the target: {failure}");
             return Err(FailedCheck { cause: Cause::Restore, text });
         }
-        info!("verified backup", id = id, revision = revision, "took-ms" = took_ms);
-        Ok(())
+        Ok(Some(Verified { restored, took_ms }))
     }
 
     /// Downloads each backup of a chain, and checks its SHA-256. Corruption is reported before a failed download, and a

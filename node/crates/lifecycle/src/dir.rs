@@ -47,7 +47,7 @@ use kuorum_wal::{FileDisk, Log, Metadata, Recovered};
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::founding::RestoreRecord;
-pub(crate) use self::lock::retry_lock;
+pub(crate) use self::lock::retry_while;
 pub use self::lock::{DirLock, LOCK_TIMEOUT};
 pub(crate) use self::rebuilding::RebuildProgress;
 pub(crate) use self::removal::FirstStart;

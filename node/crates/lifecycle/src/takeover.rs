@@ -328,7 +328,7 @@ fn check_no_wal_is_left(legacy: &Config, member_dir: &MemberDir) -> Result<()> {
 /// message if another process keeps it locked.
 pub fn lock_path(path: &Path, lock: fn(&File) -> Result<(), TryLockError>, holder: &str) -> Result<File> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
-    match dir::retry_lock(LOCK_TIMEOUT, || lock(&file)) {
+    match dir::retry_while(LOCK_TIMEOUT, || lock(&file), |locked| matches!(locked, Err(TryLockError::WouldBlock))) {
         Err(TryLockError::WouldBlock) => bail!("{}: {holder} this data directory: stop it first", path.display()),
         // Some file systems have no locks. Then the operator must know whether etcd runs.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),

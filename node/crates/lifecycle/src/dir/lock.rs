@@ -54,23 +54,17 @@ impl MemberDir {
         let path = &self.path.join(LOCK);
         let shown = path.display();
 
-        let waiting = Stopwatch::start();
-        loop {
-            // The other process may raise the fence meanwhile, so each attempt opens the files anew.
-            fence::read(path)?;
-            match try_lock(path) {
-                Ok(lock) => return Ok(lock),
-                Err(LockError::Held) if waiting.elapsed() < timeout => thread::sleep(LOCK_POLL),
-                Err(LockError::Held) => return Err(self.in_use_error()),
-                Err(LockError::Unwritable(error)) => bail!("{shown}: not writable ({error}); use another --data-dir"),
-                Err(LockError::UnwritableNote(note, error)) => {
-                    bail!("{}: not writable ({error}); make it writable for the user that runs Kuorum", note.display())
-                }
-                Err(LockError::Unsupported(error)) => {
-                    bail!(
-                        "{shown}: can't be locked ({error}); put --data-dir on a file system that supports file locks"
-                    )
-                }
+        // The other process may raise the fence meanwhile, so each attempt opens the files anew.
+        let attempt = || fence::read(path).map(|_| try_lock(path));
+        match retry_while(timeout, attempt, |outcome| matches!(outcome, Ok(Err(LockError::Held))))? {
+            Ok(lock) => Ok(lock),
+            Err(LockError::Held) => Err(self.in_use_error()),
+            Err(LockError::Unwritable(error)) => bail!("{shown}: not writable ({error}); use another --data-dir"),
+            Err(LockError::UnwritableNote(note, error)) => {
+                bail!("{}: not writable ({error}); make it writable for the user that runs Kuorum", note.display())
+            }
+            Err(LockError::Unsupported(error)) => {
+                bail!("{shown}: can't be locked ({error}); put --data-dir on a file system that supports file locks")
             }
         }
     }
@@ -99,8 +93,10 @@ impl MemberDir {
     }
 
     fn wait_until_unused(&self, is_used: impl Fn() -> bool) -> Result<()> {
-        let check = || if is_used() { Err(TryLockError::WouldBlock) } else { Ok(()) };
-        retry_lock(LOCK_TIMEOUT, check).map_err(|_| self.in_use_error())
+        if retry_while(LOCK_TIMEOUT, is_used, |is_used| *is_used) {
+            return Err(self.in_use_error());
+        }
+        Ok(())
     }
 
     /// Whoever opens the data reports a directory that can't be read.
@@ -162,13 +158,14 @@ fn try_lock_file(opened: io::Result<File>, path: &Path) -> Result<File, LockErro
     if is_in_place { Ok(file) } else { Err(LockError::Held) }
 }
 
-/// Retries a lock until the timeout, since the process that holds it may be about to exit.
-pub(crate) fn retry_lock(timeout: Duration, lock: impl Fn() -> Result<(), TryLockError>) -> Result<(), TryLockError> {
+/// Repeats an attempt at a lock while its outcome `is_held`, since the process that holds the lock may be about to
+/// exit. Returns the last outcome.
+pub(crate) fn retry_while<T>(timeout: Duration, attempt: impl Fn() -> T, is_held: impl Fn(&T) -> bool) -> T {
     let waiting = Stopwatch::start();
     loop {
-        let locked = lock();
-        if !matches!(locked, Err(TryLockError::WouldBlock)) || waiting.elapsed() >= timeout {
-            return locked;
+        let outcome = attempt();
+        if !is_held(&outcome) || waiting.elapsed() >= timeout {
+            return outcome;
         }
         thread::sleep(LOCK_POLL);
     }

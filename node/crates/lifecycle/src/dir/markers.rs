@@ -68,8 +68,8 @@ impl MemberDir {
             Ok(members) => members.unwrap_or_default(),
             Err(error) => {
                 warn!(
-                    "the record of the failover can't be read, so `kuorum status` can't print the steps back to the first \
-                 site; see \"Come back\" in the manual",
+                    "the record of the failover can't be read, so `kuorum status` can't print the steps back to the \
+                     first site; see \"Come back\" in the manual",
                     file = self.marker_path(Marker::FailedOver),
                     error = error.to_string()
                 );

@@ -130,7 +130,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    let parent = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+    let parent = parent_of(path);
     if parent != path {
         create_private_dir(parent)?;
     }
@@ -140,11 +140,27 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         created => created?,
     }
-    match fs::File::open(parent) {
-        // A parent that may be written but not read can't be synced.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        opened => opened?.sync_all(),
+    sync_parent(path)
+}
+
+/// Syncs the directory that contains `path`, which makes the entry of `path` durable.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    // The path of a pin has no real parent, but its name has.
+    let name = pinned::name_of(path);
+    let parent = match fs::File::open(pinned::resolve(parent_of(&name))) {
+        // A directory that may be written but not read can't be synced.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
+        opened => opened?,
+    };
+    match parent.sync_all() {
+        // Some network file systems have no sync for directories.
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
     }
+}
+
+fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."))
 }
 
 /// Replaces a file atomically, by renaming `temporary`. Returns the new file. The directory is not synced.

@@ -16,11 +16,11 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_base::files::{is_leftover_of_deletion, pinned};
+use kuorum_base::files::{is_leftover_of_deletion, pinned, sync_parent};
 use kuorum_base::info;
 use kuorum_config::Config;
 use rustix::fs::{Access, access};
@@ -257,16 +257,4 @@ fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_parent(to)?;
     sync_parent(from)
-}
-
-/// Syncs the directory that contains `path`, which makes the entry of `path` durable.
-fn sync_parent(path: &Path) -> io::Result<()> {
-    // The path of a pin has no real parent, but its name has.
-    let name = pinned::name_of(path);
-    let parent = name.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
-    match File::open(pinned::resolve(parent)) {
-        // An unreadable ancestor of the data directory has no new entry to sync.
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-        opened => opened?.sync_all(),
-    }
 }

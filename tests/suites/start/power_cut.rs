@@ -16,7 +16,10 @@ use std::time::Duration;
 
 use kuorum_tests::block_on;
 use kuorum_tests::hang::{HANG_TIMEOUT, HangDeadline};
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::run_with;
 use kuorum_tests::random::{Random, count, seed};
+use kuorum_tests::subject::Subject;
 
 use self::outcome::Outcome;
 use self::scenario::{Extras, Scenario, Start};
@@ -108,6 +111,22 @@ fn the_restore_command_survives_each_power_cut() {
 #[ignore = "slow"]
 fn the_rebuild_command_survives_each_power_cut() {
     check(Start::RebuildCommand, &[NEITHER]);
+}
+
+#[tokio::test]
+async fn a_saved_snapshot_is_synced_under_its_final_name() {
+    let member = Member::started(&Subject::kuorum(), &[]).await;
+    let dir = member.home().join("snapshots");
+    fs::create_dir(&dir).unwrap();
+    let file = dir.join("saved.db");
+
+    // Sync 0 is that of the content, before the rename.
+    let order = format!("1 Kill {}", dir.display());
+    let library = scenario::library();
+    let variables = [("LD_PRELOAD", library.to_str().unwrap()), ("POWER_CUT", &order)];
+    let saved = run_with(&variables, &["snapshot", "save", file.to_str().unwrap(), "--endpoints", &member.endpoint()]);
+    assert_eq!(saved.code, CUT, "{saved:?}");
+    assert!(dir.with_extension("image").join("saved.db").exists());
 }
 
 /// Tries the cuts of a start with each of these extras, side by side.

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use kuorum_base::files::disk_reserve;
 use kuorum_base::files::unsynced::WriteBehind;
+use kuorum_base::files::{self, disk_reserve};
 use kuorum_base::progress::Progress;
 use kuorum_client::connection::{ClusterEndpoints, MemberConnection};
 use kuorum_client::output;
@@ -68,6 +68,8 @@ pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) 
     out.set_len(0).with_context(unwritable)?;
     let written = write(out).and_then(|written| {
         fs::rename(&part, file).with_context(|| format!("{} can't be written", file.display()))?;
+        // Without this, a power cut could take back a snapshot that was reported as saved.
+        files::sync_parent(file).with_context(|| format!("the directory of {} can't be synced", file.display()))?;
         Ok(written)
     });
     if written.is_err() {

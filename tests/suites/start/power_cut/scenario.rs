@@ -419,7 +419,7 @@ fn add_flags(member: &mut Member, flags: &[&str]) {
 }
 
 /// Cargo builds the library beside this program, as one of its dependencies.
-fn library() -> PathBuf {
+pub(super) fn library() -> PathBuf {
     let library = std::env::current_exe().unwrap().with_file_name("libkuorum_power_cut.so");
     assert!(library.exists(), "{} is missing", library.display());
     library

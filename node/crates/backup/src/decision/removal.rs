@@ -170,7 +170,8 @@ impl Situation<'_> {
             return Replaced::default();
         };
         let expired_revision = expired.iter().map(|backup| backup.revision).max();
-        if expired_revision.is_some_and(|revision| self.are_expired_still_needed(revision, &expired_ids)) {
+        if expired_revision.is_some_and(|revision| self.are_expired_still_needed(revision, expired_index, &expired_ids))
+        {
             return Replaced::default();
         }
         let Some(full) = self.replacing_full(expired_index, &expired_ids) else {
@@ -216,10 +217,16 @@ impl Situation<'_> {
         })
     }
 
-    /// Returns true if promised points in time may depend on the expired backups, which end at `expired_revision`.
+    /// Returns true if promised points in time may depend on the expired backups, which end at `expired_revision`
+    /// and `expired_index`.
     ///
     /// That concerns the points in the gap between the expired backups and the next intact chain.
-    fn are_expired_still_needed(&self, expired_revision: i64, expired_ids: &BTreeSet<&String>) -> bool {
+    fn are_expired_still_needed(
+        &self,
+        expired_revision: i64,
+        expired_index: u64,
+        expired_ids: &BTreeSet<&String>,
+    ) -> bool {
         let restorable = Restorable::of(self.backups);
         let corrupt = self.backups.iter().filter(|backup| self.evidence_of(backup) == Evidence::Corrupt);
         let corrupt_chains: BTreeSet<&str> = corrupt.filter_map(|backup| restorable.full_of(&backup.id)).collect();
@@ -241,7 +248,10 @@ impl Situation<'_> {
         let Some(next) = in_intact_chain.into_iter().min_by_key(|backup| backup.order()) else {
             return false;
         };
-        let follows_gap = next.base.is_none() && next.revision > expired_revision;
+        // Changes of users and leases make no revision. If a gap has only those, its tail segments show it.
+        let is_in_gap = |segment: &Segment| segment.end.index > expired_index && segment.after.index < next.index;
+        let has_gap = next.revision > expired_revision || self.segments.of_branch(next.branch).any(is_in_gap);
+        let follows_gap = next.base.is_none() && has_gap;
         if !follows_gap || !self.is_promised(next) {
             return false;
         }
@@ -439,6 +449,7 @@ mod tests {
     use crate::history::segments::tests::segment;
 
     /// Each backup is its last index, its kind, and the first letter of its evidence: `5iS` is a sound increment.
+    /// Its revision equals its index, unless a digit follows.
     /// Tail segments end at 3, 5 and 7, and the retention begins at 7. Returns the indexes of the backups to read, in
     /// their order, those to delete, and the tail segments that go.
     fn check(text: &str, expired: usize, settled_ms: u64) -> (Vec<u64>, Vec<u64>, usize) {
@@ -447,7 +458,7 @@ mod tests {
         let backup = |(number, word): (usize, &&[u8])| {
             let index = u64::from(word[0] - b'0');
             let (id, base) = (id_of(number), (word[1] == b'i').then(|| id_of(number - 1)));
-            let revision = index.cast_signed();
+            let revision = word.get(3).map_or(index.cast_signed(), |digit| i64::from(digit - b'0'));
             ExistingBackup { id, base, revision, index, branch: 1, taken_ms: index, bytes: 1, is_verified: false }
         };
         let backups: Vec<ExistingBackup> = words.iter().enumerate().map(backup).collect();
@@ -526,6 +537,7 @@ mod tests {
         let deleted = |text| check(text, 1, 9).1;
         assert_eq!(["1fS 6fS", "1fS 7fS"].map(deleted), [vec![1], vec![]], "tail segments fill the gap");
         assert_eq!(["1fS 1fS 7fS", "1fS 1fX 7fS"].map(deleted), [vec![1], vec![]], "it replaces a corrupt one");
+        assert_eq!(["1fS 6fS1", "1fS 7fS1"].map(deleted), [vec![1], vec![]], "only users or leases have changed");
     }
 
     #[test]

@@ -52,6 +52,8 @@ pub enum Failpoint {
     SecondClusterServes,
     /// The first backup of a cluster waits for a regular turn, and so does the tail.
     FirstBackupWaits,
+    /// A member that lags takes a first backup without the history ID that the cluster has recorded.
+    LaggingMemberBeginsBranch,
     /// Increments for new recipients continue the chain of the old ones.
     NewKeyContinuesChain,
     /// Only backups count as signs of life, so a rehearsal passes for the successor of its cluster.

@@ -215,6 +215,7 @@ impl World {
         processes.iter().for_each(|process| process.collect());
         self.check_status(&processes);
         self.check_advice(&processes);
+        self.check_no_second_cluster(&processes);
         for process in &processes {
             process.hear(&processes);
             process.step();

@@ -129,9 +129,10 @@ const REACHED: [&str; 76] = [
 ];
 
 /// The same for backups. Each is a fault that a release has had.
-const BACKUP_FAILPOINTS: [(Failpoint, &str); 6] = [
+const BACKUP_FAILPOINTS: [(Failpoint, &str); 7] = [
     (Failpoint::InferenceAdvisesRestore, "loses the writes after"),
     (Failpoint::FirstBackupWaits, "without a fault, the backups are"),
+    (Failpoint::LaggingMemberBeginsBranch, "warns of a second cluster"),
     (Failpoint::NewKeyContinuesChain, "key does not restore"),
     (Failpoint::RehearsalSucceeds, "in place of production"),
     (Failpoint::RemovalWithoutReadBack, "which the retention promises"),

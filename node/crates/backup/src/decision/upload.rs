@@ -29,9 +29,9 @@ use crate::format::Keys;
 /// The time without progress that a member gets before the next one takes over.
 const TURN_MS: u64 = 30_000;
 const SHORT_TURN_MS: u64 = 3_000;
-/// How long the first backup waits for a voter to publish its data directory. The id of the branch follows from those,
-/// and members that begin at the same time must choose the same.
-const PUBLICATION_MS: u64 = 5_000;
+/// How long the first backup waits for the history ID. Members that begin at the same time must choose the same branch.
+/// A new cluster records that ID within a second, unless a member is missing or the feature level stays below 12.
+const HISTORY_ID_WAIT_MS: u64 = 5_000;
 /// The most time that a member gets for a backup before the turns of the others begin.
 const TURN_MS_MAX: u64 = 600_000;
 /// Half the rate that a build below feature level 6 reaches under constant writes.
@@ -54,6 +54,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) scheduler: Scheduler,
     /// The last backup of the newest chain.
     pub(crate) newest: Option<&'a ExistingBackup>,
+    /// True if the branch follows from the cluster's [history record](crate::history::record).
+    pub(crate) has_history_id: bool,
     pub(crate) ages: BackupAges,
     /// The reason why this member's next backup must be a full one. `None` if an increment will do, or without backups.
     pub(crate) chain_end: Option<ChainEnd>,
@@ -296,9 +298,8 @@ impl Situation<'_> {
             Urgency::Now => 0,
             // The first backup has no owner to wait for.
             Urgency::Soon if self.newest.is_none() => {
-                let have_all_published = voters.iter().all(|voter| voter.data_dir != 0);
-                let publication_ms = if have_all_published { 0 } else { PUBLICATION_MS };
-                rank * (SHORT_TURN_MS + duration_ms) + publication_ms
+                let history_wait_ms = if self.has_history_id { 0 } else { HISTORY_ID_WAIT_MS };
+                rank * (SHORT_TURN_MS + duration_ms) + history_wait_ms
             }
             Urgency::Soon => (rank + 1) * SHORT_TURN_MS + rank * duration_ms,
             Urgency::Scheduled => (rank + 1) * (TURN_MS + duration_ms),
@@ -393,6 +394,7 @@ mod tests {
             schedule: BuiltinBackupSchedule { full_interval_ms: 1_000, increment_interval_ms: 100, keep_ms: 0 },
             scheduler: Scheduler::Flags,
             newest,
+            has_history_id: true,
             ages: BackupAges { full_ms: 300, tip_ms: 300 },
             chain_end: None,
             may_begin_chain: true,
@@ -424,9 +426,8 @@ mod tests {
         assert_eq!(waits(None, Urgency::Soon), [Some(0), Some(6_014), Some(3_007), None]);
         let due = Due { kind: FULL, urgency: Urgency::Scheduled };
         assert_eq!(Situation { owns_newest: true, ..situation(Some(&newest)) }.wait_ms(due), Some(0));
-        let mut bootstrap = situation(None);
-        bootstrap.members[0].data_dir = 0;
-        assert_eq!(bootstrap.wait_ms(bootstrap.due(&BackupAction::Nothing).unwrap()), Some(PUBLICATION_MS));
+        let bootstrap = Situation { has_history_id: false, ..situation(None) };
+        assert_eq!(bootstrap.wait_ms(bootstrap.due(&BackupAction::Nothing).unwrap()), Some(HISTORY_ID_WAIT_MS));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::io;
 
+use kuorum_base::failpoint::{self, Failpoint};
 use kuorum_base::{debug, info, warn};
 use kuorum_proto::kuorum::v1::{BackupCatalogCommand, HistoryRecord};
 use kuorum_state::refusal::Refusal;
@@ -50,6 +51,23 @@ impl BackupRunner {
     /// Returns true if the cluster has got another history ID since the cached listing chose this member's branch.
     pub(super) fn has_history_changed(&self) -> bool {
         self.settled_history().is_some_and(|record| Some(record.id) != self.listing.history_id)
+    }
+
+    /// Returns true if this member may begin a branch with the id that its last listing has chosen.
+    ///
+    /// Without a history record that id is the member's own choice. But the member may only lag, and the other members
+    /// may be writing under the recorded ID. The two branches would then look like two clusters. So the member catches
+    /// up first, and must list again if that brings it a record.
+    pub(super) fn confirm_first_branch(&mut self) -> bool {
+        if self.listing.history_id.is_some() || failpoint::is_enabled(Failpoint::LaggingMemberBeginsBranch) {
+            return true;
+        }
+        if self.deps.env.raft().leader.is_none() || self.deps.env.read_index().is_err() {
+            return false;
+        }
+
+        self.record_history();
+        !self.has_history_changed()
     }
 
     /// Proposes the completed record, if it differs from the cluster's.

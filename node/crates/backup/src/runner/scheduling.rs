@@ -106,6 +106,9 @@ impl BackupRunner {
         }
         let plan = self.plan();
         let Some(due) = self.due_here(&plan) else { return Ok(()) };
+        if self.listing.newest.is_none() && !self.confirm_first_branch() {
+            return Ok(());
+        }
 
         if !self.owns_newest() {
             // The member that should have deleted old backups is gone, and the target may be full.
@@ -221,6 +224,7 @@ impl BackupRunner {
             schedule: deps.settings.schedule,
             scheduler,
             newest,
+            has_history_id: self.listing.history_id.is_some(),
             ages,
             chain_end: self.chain_end(),
             may_begin_chain: self.now_ms() >= self.pace.new_chain_at_ms,

@@ -58,6 +58,11 @@ impl BackupRunner {
         chosen: &mut ChosenTarget,
         request: &BackupRequest,
     ) -> Result<(TakenBackup, u32), BackupError> {
+        if self.listing.newest.is_none() {
+            // An operator gets a backup even without a quorum, so the result does not matter. A listing follows anyway.
+            self.confirm_first_branch();
+        }
+
         let gives_up_later_writes = request.consent.loss && self.state.later_writes().is_some();
         let released = self.list_with_consent(chosen, request.consent)?;
 

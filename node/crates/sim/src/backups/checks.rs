@@ -7,6 +7,7 @@
 //! 3. A removal costs no point in time that the retention promises, and touches no other cluster's objects.
 //! 4. No intact backup is called corrupt. Any other is found within [a day](super::day), and replaced.
 //! 5. After the calm, a target that the cluster has left gives no old state as the newest.
+//! 6. A cluster with a history record never takes its own backups for those of a second cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,6 +60,15 @@ impl World {
         if let (true, ListedReach::Until { branch, .. }) = (is_due, witness.handle.reach()) {
             state.check_claim(Attempt::newest(bucket, View::Intact, Some(branch)), age_ms, since_ms);
             state.try_restores(bucket, branch);
+        }
+    }
+
+    /// Checks that no member warns of a shared target while its cluster is the only one that has ever run.
+    pub(super) fn check_no_second_cluster(&self, processes: &[Arc<Process>]) {
+        let Some(warner) = processes.iter().find(|process| process.handle.status().shared_as.is_some()) else { return };
+        let mut state = self.state();
+        if state.clusters.len() == 1 && state.params.history_from_ms == Some(0) {
+            state.violate(format!("{:?} warns of a second cluster, and there is none", warner.host.seat));
         }
     }
 
@@ -208,7 +218,8 @@ impl State {
         }
         let cluster = &self.clusters[number];
         match attempt.point {
-            RestorePoint::Revision(revision) if content.revision != revision.0 => {
+            // A segment of a twin may name a revision that the route does not have. The server refuses such a result.
+            RestorePoint::Revision(revision) if content.revision != revision.0 && !self.has_twin(number) => {
                 self.violate(format!("revision {revision} is restored as {}", content.revision));
             }
             RestorePoint::Time(at_ms) if self.wrong_clock_ms == 0 && !self.has_twin(number) => {

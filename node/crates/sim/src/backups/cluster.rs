@@ -47,6 +47,8 @@ pub(super) struct Member {
     /// It is started again then. `None` while it runs.
     pub(super) down_until_ms: Option<u64>,
     pub(super) cut_off_until_ms: u64,
+    /// Until then it knows the leader although it is cut off, like a member that waits for a Raft snapshot.
+    pub(super) lags_until_ms: u64,
     /// Its clock is always off by this much, and by `jump_ms` until `jump_until_ms`.
     pub(super) skew_ms: i64,
     pub(super) jump_ms: i64,
@@ -94,6 +96,7 @@ impl Member {
             is_up: false,
             down_until_ms: None,
             cut_off_until_ms: 0,
+            lags_until_ms: 0,
             skew_ms: (data_dir % 41).cast_signed() - 20,
             jump_ms: 0,
             jump_until_ms: 0,

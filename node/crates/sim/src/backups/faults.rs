@@ -16,6 +16,7 @@ use super::{STORM_MS, State, World};
 const BUMP: i64 = 1_000_000_000;
 /// The most clusters of a run.
 const CLUSTERS_MAX: usize = 5;
+const LAGGING_FOLLOWER_PERMILLE: u64 = 400;
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -104,6 +105,20 @@ impl State {
         }
     }
 
+    /// Lets a follower of a new cluster lag at times, while the others record the history ID and begin to back up.
+    fn delay_a_follower(&mut self, cluster: &mut Cluster) {
+        if cluster.members.len() == 1 || !self.random.permille(LAGGING_FOLLOWER_PERMILLE) {
+            return;
+        }
+
+        let until_ms = self.later_ms(20_000);
+        let follower = &mut cluster.members[1 + self.random.index(2)];
+        follower.cut_off_until_ms = until_ms;
+        follower.lags_until_ms = until_ms;
+        cluster.is_spared = false;
+        self.count("fault: a follower of a new cluster lags");
+    }
+
     /// A cluster of one, with a copy of a member's data directory.
     fn copy_of(&self, seat: Seat) -> Cluster {
         let original = &self.clusters[seat.cluster];
@@ -152,7 +167,8 @@ impl State {
 impl World {
     /// Starts a new production cluster.
     pub(super) fn found(self: &Arc<Self>, restored: Option<Content>) {
-        let cluster = self.state().new_cluster(restored);
+        let mut cluster = self.state().new_cluster(restored);
+        self.state().delay_a_follower(&mut cluster);
         let number = self.add(cluster, Start::Plain);
         self.state().production = number;
     }

@@ -250,11 +250,12 @@ impl Environment for Host {
     }
 
     fn raft(&self) -> RaftView {
-        let is_current = self.is_current();
+        let lags = self.read(|cluster, _, now_ms| now_ms < cluster.members[self.seat.member].lags_until_ms);
+        let knows_leader = self.is_current() || (self.is_alive() && lags);
         self.read(|cluster, applied, now_ms| RaftView {
             committed: Index::new(applied),
             applied: Index::new(applied),
-            leader: cluster.leader(now_ms).filter(|_| is_current),
+            leader: cluster.leader(now_ms).filter(|_| knows_leader),
         })
     }
 

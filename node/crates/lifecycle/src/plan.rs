@@ -339,13 +339,15 @@ fn plan_after_log_conflict(situation: &Situation<'_>, own: &OwnData, conflict: L
 /// serves only after another forced start.
 fn plan_after_interrupted_force(situation: &Situation<'_>, own: &OwnData) -> Plan {
     if !situation.flags.force_new {
-        return Plan::Refuse(WaitReason::ForceInterrupted);
+        return Plan::Refuse(WaitReason::ForceInterrupted { running_url: None });
     }
 
     match forcing::plan(situation, own) {
         // The usual refusal advises a start without the flag, which this member would refuse too.
-        Plan::RefuseForce(_) => Plan::RefuseForce(WaitReason::ForceInterrupted),
-        Plan::Refuse(WaitReason::ForceWasRefused) => Plan::Refuse(WaitReason::ForceInterrupted),
+        Plan::RefuseForce(WaitReason::QuorumServes { url } | WaitReason::VoterCalls { url }) => {
+            Plan::RefuseForce(WaitReason::ForceInterrupted { running_url: Some(url) })
+        }
+        Plan::Refuse(WaitReason::ForceWasRefused) => Plan::Refuse(WaitReason::ForceInterrupted { running_url: None }),
         plan => plan,
     }
 }

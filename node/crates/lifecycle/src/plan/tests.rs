@@ -277,9 +277,11 @@ fn a_member_in_conflict_gives_way_only_to_a_quorum() {
 fn an_interrupted_force_is_finished_or_refused() {
     let (directory, forced) = (Directory::ForceInterrupted(own()), Flags { force_new: true, ..AUTO });
     assert_eq!(check(&directory, &forced, &[silent()]), Plan::Force);
-    assert_eq!(check(&directory, &forced, &[member(history(1))]), Plan::RefuseForce(WaitReason::ForceInterrupted));
+    let beside_quorum = check(&directory, &forced, &[member(history(1))]);
+    assert!(matches!(beside_quorum, Plan::RefuseForce(WaitReason::ForceInterrupted { running_url: Some(_) })));
     for flags in [PLAIN, AUTO] {
-        assert_eq!(check(&directory, &flags, &[member(history(1))]), Plan::Refuse(WaitReason::ForceInterrupted));
+        let refusal = Plan::Refuse(WaitReason::ForceInterrupted { running_url: None });
+        assert_eq!(check(&directory, &flags, &[member(history(1))]), refusal);
     }
 }
 

@@ -121,7 +121,10 @@ pub enum WaitReason {
         finding: String,
     },
     RestoreInterrupted,
-    ForceInterrupted,
+    /// A forced start was interrupted. The flag is missing now, or it is refused since the member at this URL runs.
+    ForceInterrupted {
+        running_url: Option<String>,
+    },
     /// This member has no data, but has run before under the id that its flags imply.
     AlreadyBootstrapped(MemberId),
     /// The cluster that the flags would bootstrap already runs, and does not have this member.
@@ -282,9 +285,13 @@ impl WaitReason {
                 format!("{dir}: the member has been permanently removed from the cluster, where it was member {member}")
             }
             Self::SecondCluster { finding } => format!("{dir}: {finding}"),
-            Self::ForceInterrupted => {
+            Self::ForceInterrupted { running_url: None } => {
                 format!("{dir}: a start with --force-new-cluster was interrupted. The data is kept")
             }
+            Self::ForceInterrupted { running_url: Some(url) } => format!(
+                "{dir}: a start with --force-new-cluster was interrupted, and the flag is refused now: the member at \
+                 {url} is running, and may have writes that are missing here. The data is kept"
+            ),
             Self::RestoreInterrupted => format!("{dir}: a restore into this directory was interrupted"),
             Self::AlreadyBootstrapped(member) => {
                 format!("member {member} has already been bootstrapped, and its data directory {dir} is gone or empty")
@@ -448,7 +455,7 @@ impl WaitReason {
                  one of them with --force-new-cluster. If you want a new cluster, stop the other members, and start \
                  this one once with --force-new-cluster"
             ),
-            Self::ForceInterrupted => format!(
+            Self::ForceInterrupted { .. } => format!(
                 "if the other members have a quorum, run {REBUILD}, which sets this data aside. Otherwise run \
                  `{allow_force}`, and start with --force-new-cluster again, together with any --notify-clients or \
                  --bump-revision of the interrupted start"

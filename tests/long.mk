@@ -59,7 +59,7 @@ blackbox-full: oracle ## the tests of the binary, with many more kills and fault
 		KUORUM_DISK_ROUNDS=200 KUORUM_MOUNT_ROUNDS=100 KUORUM_RANDOM_REQUESTS=100000 KUORUM_LOCK_TRIES=100000 \
 		KUORUM_PROCEDURES=all TEST_TIMEOUT_MINUTES=240
 
-# Every cut of every kind of start: an hour on two cores. `make test-all` tries six of each. More jobs only make the members wait for the CPU.
+# Every cut of every kind of start: an hour on two cores. `make test-all` tries a sample. More jobs only make the members wait for the CPU.
 power-cuts: oracle ## cut the power before every sync of every kind of start
 	$(MAKE) long-test TESTS=start::power_cut:: KUORUM_POWER_CUTS=1000 JOBS=3 TEST_TIMEOUT_MINUTES=120
 

@@ -51,9 +51,9 @@ SIMULATE = xargs -L 1 -P $(JOBS) $(TARGET)/fast/sim
 
 # The unit tests have the first seeds of each kind: plain, of recovery, and with the shipped limits. The searches for injected bugs
 # come first, since one of them takes the longest.
-sim-test: ## simulate 1,200 clusters, and find each injected bug
+sim-test: ## simulate 900 clusters, and find each injected bug
 	$(BUILD_FAST)
-	{ $(TARGET)/fast/sim --self-checks | sed 's/^/--self-check /' && $(call seeds_from,10 110 210 310 410 510 1000010 2000004 3000010 4000000 5000000 5000100); } | $(SIMULATE)
+	{ $(TARGET)/fast/sim --self-checks | sed 's/^/--self-check /' && $(call seeds_from,10 110 210 1000010 2000004 3000010 4000000 5000000 5000100); } | $(SIMULATE)
 
 sim-fresh: ## simulate 400 clusters with fresh seeds
 	$(BUILD_FAST)

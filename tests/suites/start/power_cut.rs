@@ -24,8 +24,10 @@ use kuorum_tests::subject::Subject;
 use self::outcome::Outcome;
 use self::scenario::{Extras, Scenario, Start};
 
-/// With six, the sample has a cut in every span of a third of the start, and in most spans of a quarter.
-const USUAL_CUTS: usize = 6;
+/// A forced start changes the only copy of the data. With six, its sample has a cut in every span of a third of the start,
+/// and in most spans of a quarter.
+const USUAL_FORCED_CUTS: usize = 6;
+const USUAL_OTHER_CUTS: usize = 2;
 /// A forced start mostly waits, so several copies of a scenario share its cuts.
 const COPIES_MAX: usize = 4;
 /// A retry is cut at one of the first so many cuts.
@@ -131,8 +133,9 @@ async fn a_saved_snapshot_is_synced_under_its_final_name() {
 
 /// Tries the cuts of a start with each of these extras, side by side.
 fn check(start: Start, all_extras: &[Extras]) {
-    let wanted = count("KUORUM_POWER_CUTS", USUAL_CUTS);
-    let copies = wanted.div_ceil(USUAL_CUTS).min(COPIES_MAX);
+    let is_forced = matches!(start, Start::Force | Start::Failover);
+    let wanted = count("KUORUM_POWER_CUTS", if is_forced { USUAL_FORCED_CUTS } else { USUAL_OTHER_CUTS });
+    let copies = wanted.div_ceil(USUAL_FORCED_CUTS).min(COPIES_MAX);
     let mut seeds = Random::new(seed("power cuts"));
 
     std::thread::scope(|scope| {

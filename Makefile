@@ -85,15 +85,15 @@ test: ## the tests that need only Rust and a C compiler
 	$(if $(TESTS),,$(call doc_tests,$(TEST_PROFILE)))
 	$(call run_tests,$(TEST_PROFILE),quick)
 
-# The first parts leave a core idle, and have their cheap checks first. The second only compute, so they can take that core.
-FOREGROUND := lint-sources alerts script-test lint-build package-test chart-test console-test
-BACKGROUND := oracle sim-test rules-test
+# $(call side_by_side,FOREGROUND,BACKGROUND) makes two lists of targets at once. The pipe carries nothing. It runs both sides, fails if
+# one fails, and lets Ctrl-C stop both.
+side_by_side = mkdir -p $(TARGET); nice $(MAKE) $2 >$(TARGET)/background.log 2>&1 | $(MAKE) $1; \
+	status=$$?; cat $(TARGET)/background.log; exit $$status
 
-# The pipe carries nothing. It runs both sides at once, fails if one fails, and lets Ctrl-C stop both.
+# The foreground parts leave a core idle, and have their cheap checks first. The background parts only compute, so they can take that core.
 test-all: setup ## the linters and all other tests; installs what they need
-	mkdir -p $(TARGET); nice $(MAKE) $(BACKGROUND) >$(TARGET)/background.log 2>&1 | $(MAKE) $(FOREGROUND); \
-		status=$$?; cat $(TARGET)/background.log; exit $$status
-	$(MAKE) pods-quick long-test
+	+$(call side_by_side,lint-sources alerts script-test lint-build package-test chart-test console-test,oracle sim-test rules-test)
+	+$(call side_by_side,pods-quick long-test,builtins-quick)
 
 test-fresh: setup sim-fresh random-test ## the random tests and the simulation, with fresh seeds
 

@@ -12,11 +12,15 @@ builtins: wasm-present ## rebuild the built-in plugins whose sources have change
 	$(if $(BUILTINS_BIN),,$(BUILD_DEBUG))
 	$(BUILTINS_COMMAND)
 
-# Rebuilds them all and compares the bytes, as `make release` does. `make test-all` leaves out admission-rules and the script engine,
-# which take minutes.
+# Rebuilds them all and compares the bytes, as `make release` does.
 builtins-test: wasm-present ## rebuild all built-in plugins, and compare the bytes
 	$(if $(BUILTINS_BIN),,$(BUILD_DEBUG))
 	$(BUILTINS_COMMAND) --check
+
+# The part of `make test-all`. Of admission-rules and the script engine, which take minutes, it checks only the sources.
+builtins-quick: BUILTINS_BIN = $(KUORUM_BIN)
+builtins-quick: wasm-present suite-binary ## the same without the two largest plugins
+	$(BUILTINS_COMMAND) --check --quick
 
 # The tarball, the .deb, the OCI image and the Helm chart. Of a binary that is built already: make package PACKAGE_BIN=FILE
 PACKAGE_BIN ?=
@@ -45,4 +49,4 @@ CORES ?= 64
 system-test: go-present $(if $(PACKAGE_BIN),,suite-binary) ## the .deb under systemd in qemu, with a power cut: CORES=4
 	KUORUM_BIN="$(or $(PACKAGE_BIN),$(KUORUM_BIN))" tests/suites/deployment/system.py $(CORES)
 
-.PHONY: builtins builtins-test package release advisories release-test system-test
+.PHONY: builtins builtins-test builtins-quick package release advisories release-test system-test

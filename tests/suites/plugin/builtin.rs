@@ -1,22 +1,12 @@
-//! The plugins and the SDK that the binary carries. They are the source's, and the binary needs nothing else.
+//! The plugins and the SDK that the binary carries. The binary needs nothing else. `make builtins-quick` compares
+//! them with their source.
 
 use std::path::Path;
-use std::process::Command;
 
 use kuorum_tests::guide::{Shell, pin_dependencies};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::s3::S3;
-use kuorum_tests::subject::{Subject, target_dir, workspace};
-
-#[test]
-#[ignore = "needs Rust's Wasm target"]
-fn the_carried_plugins_were_built_from_the_source() {
-    let mut check = Command::new(workspace().join("node/builtin/build.py"));
-    check.arg(Subject::kuorum().binary).args(["--check", "--quick"]);
-    // The guide's builds have compiled the SDK's macros there.
-    let checked = check.env("CARGO_TARGET_DIR", target_dir().join("guide")).output().unwrap();
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-}
+use kuorum_tests::subject::workspace;
 
 /// A shell in an empty directory, with a copy of the binary that has no source around it.
 struct Bare(Shell);

@@ -238,11 +238,17 @@ impl Scenario {
         voter.flags.pop();
     }
 
+    /// Leaves a full backup and an increment in the target, each with large values. The member gets the target only
+    /// after its first writes, because it takes a full backup at once.
     async fn back_up_another_cluster(&self) {
-        let target = format!("--backup-to={}", self.backups().display());
-        let mut lost = Member::new(&Subject::kuorum(), &[&target]);
+        let mut lost = Member::new(&Subject::kuorum(), &[]);
         preload(&mut lost, None);
         lost.start_ready().await;
+        fill(&lost).await;
+
+        lost.flags.push(format!("--backup-to={}", self.backups().display()));
+        lost.restart().await;
+        back_up(&lost).await;
         fill(&lost).await;
         back_up(&lost).await;
     }

@@ -152,11 +152,7 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
         opened => opened?,
     };
-    match parent.sync_all() {
-        // Some network file systems have no sync for directories.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
-    }
+    parent.sync_all()
 }
 
 fn parent_of(path: &Path) -> &Path {

@@ -68,14 +68,22 @@ pub(super) fn write_file<T>(file: &Path, write: impl FnOnce(File) -> Result<T>) 
     out.set_len(0).with_context(unwritable)?;
     let written = write(out).and_then(|written| {
         fs::rename(&part, file).with_context(|| format!("{} can't be written", file.display()))?;
-        // Without this, a power cut could take back a snapshot that was reported as saved.
-        files::sync_parent(file).with_context(|| format!("the directory of {} can't be synced", file.display()))?;
+        sync_name(file).with_context(|| format!("the directory of {} can't be synced", file.display()))?;
         Ok(written)
     });
     if written.is_err() {
         fs::remove_file(&part).ok();
     }
     written
+}
+
+/// Makes the name of a saved file durable. Otherwise a power cut could take back a snapshot that was reported as saved.
+fn sync_name(file: &Path) -> io::Result<()> {
+    match files::sync_parent(file) {
+        // Some network file systems have no sync for directories. A snapshot may still be saved there.
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Writes the member's stream, and checks it against the hash at its end. Returns the storage version.

@@ -218,8 +218,7 @@ impl State {
         }
         let cluster = &self.clusters[number];
         match attempt.point {
-            // A segment of a twin may name a revision that the route does not have. The server refuses such a result.
-            RestorePoint::Revision(revision) if content.revision != revision.0 && !self.has_twin(number) => {
+            RestorePoint::Revision(revision) if content.revision != revision.0 => {
                 self.violate(format!("revision {revision} is restored as {}", content.revision));
             }
             RestorePoint::Time(at_ms) if self.wrong_clock_ms == 0 && !self.has_twin(number) => {

@@ -117,7 +117,16 @@ impl State {
         let outcome = found.and_then(|(route, _)| {
             let objects = route.chain.iter().map(|backup| source.read(backup)).collect::<Result<Vec<_>, _>>()?;
             let (content, index) = replay(&route, &objects, point)?;
-            let cluster = source.bucket.objects[&route.chain[route.chain.len() - 1].id].cluster;
+            let writer_of = |backup: &ExistingBackup| source.bucket.objects[&backup.id].cluster;
+            let cluster = writer_of(&route.chain[route.chain.len() - 1]);
+
+            // A route that mixes the objects of twins may miss the revision that it names, and the server refuses that.
+            // For any other route, the checks report it.
+            let mixes_twins = route.chain.iter().any(|backup| writer_of(backup) != cluster);
+            let misses_revision = matches!(point, RestorePoint::Revision(wanted) if wanted.0 != content.revision);
+            if mixes_twins && misses_revision {
+                return Err(format!("the backups lead to revision {}", content.revision).into());
+            }
             Ok((Restored { content, index, cluster }, route))
         });
         match outcome {

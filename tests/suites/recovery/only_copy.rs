@@ -265,6 +265,24 @@ async fn a_forced_member_applies_its_wal_and_then_raises_the_revision() {
 }
 
 #[tokio::test]
+async fn the_retry_of_a_forced_start_with_a_corrupt_record_must_raise_the_revision() {
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    member.client().put("k", "v").await.unwrap();
+    member.kill();
+    fs::write(member.data_dir().join("member/forcing"), r#"{"intent":{"role":"#).unwrap();
+
+    member.flags.push(FORCE.to_owned());
+    member.start();
+    assert!(!member.exited_within(ENDED_WITHIN).expect("the start is refused").success());
+    assert!(member.log().contains("start with both --force-new-cluster and --notify-clients"), "{}", member.log_tail());
+
+    member.flags.push("--notify-clients".to_owned());
+    let found = member.start_ready().await.kv.range(kv::get("k")).await.unwrap().into_inner();
+    assert_eq!(found.kvs[0].value, "v");
+    assert!(found.header.unwrap().revision > 1_000_000_000);
+}
+
+#[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_start_of_etcd_by_mistake_leaves_the_member_usable() {
     let mut member = Member::started(&Subject::kuorum(), &[]).await;

@@ -348,6 +348,7 @@ fn plan_after_interrupted_force(situation: &Situation<'_>, own: &OwnData) -> Pla
             Plan::RefuseForce(WaitReason::ForceInterrupted { running_url: Some(url) })
         }
         Plan::Refuse(WaitReason::ForceWasRefused) => Plan::Refuse(WaitReason::ForceInterrupted { running_url: None }),
+        Plan::Force if situation.force.may_lose_bump => Plan::Refuse(WaitReason::ForceRecordCorrupt),
         plan => plan,
     }
 }

@@ -52,9 +52,14 @@ impl MemberDir {
     /// Returns what [`Self::record_force`] has recorded.
     pub(super) fn forcing(&self) -> Result<Forcing, FileError> {
         let Some(json) = self.read(Marker::Forcing)? else { return Ok(Forcing::No) };
+        // Older builds write an empty file.
+        if json.is_empty() {
+            return Ok(Forcing::Undecided);
+        }
+
         Ok(match serde_json::from_str::<SavedIntent>(&json) {
             Ok(saved) if saved.crc32c == checksum(&saved.intent) => Forcing::Decided(saved.intent),
-            Ok(_) | Err(_) => Forcing::Undecided,
+            Ok(_) | Err(_) => Forcing::Corrupt,
         })
     }
 
@@ -191,9 +196,12 @@ mod tests {
         assert_eq!(dir.forcing().unwrap().intent(), Some(&intent));
 
         let flipped = dir.read(Marker::Forcing).unwrap().unwrap().replace("2000000000", "1000000000");
-        for text in [flipped.as_str(), ""] {
+        for text in [flipped.as_bytes(), &flipped.as_bytes()[..40], &[0; 40], &[0xff; 40]] {
             dir.write(Marker::Forcing, text).unwrap();
-            assert!(matches!(dir.forcing().unwrap(), Forcing::Undecided), "{text}");
+            assert!(matches!(dir.forcing().unwrap(), Forcing::Corrupt), "{text:?}");
         }
+
+        dir.write(Marker::Forcing, "").unwrap();
+        assert!(matches!(dir.forcing().unwrap(), Forcing::Undecided));
     }
 }

@@ -21,8 +21,10 @@ use super::{Directory, ForceFlag, ForcedRole, Markers, Peer, PeerAnswer};
 pub enum Forcing {
     #[default]
     No,
-    /// It has, and its decision is unknown: an older build has recorded none, or the record is corrupt or outdated.
+    /// It has, and no decision is on record: an older build has recorded none, or the record is outdated.
     Undecided,
+    /// It has, and the record of its decision is corrupt.
+    Corrupt,
     Decided(ForceIntent),
 }
 
@@ -36,8 +38,14 @@ impl Forcing {
         match self {
             Self::Decided(_) if is_enabled(Failpoint::ForceDecidedAgain) => None,
             Self::Decided(intent) => Some(intent),
-            Self::No | Self::Undecided => None,
+            Self::No | Self::Undecided | Self::Corrupt => None,
         }
+    }
+
+    /// Returns whether a retry could begin without a bump that the interrupted start had decided on. `asks_for_bump` says
+    /// whether the flags of the retry ask for one.
+    pub fn may_lose_bump(&self, asks_for_bump: bool) -> bool {
+        matches!(self, Self::Corrupt) && !asks_for_bump
     }
 }
 
@@ -128,7 +136,7 @@ impl ForceIntent {
 
         let may_standby_have_taken_over = !facts.standbys.is_empty() && facts.role != ForcedRole::Standby;
         // An attempt without a record may have removed a standby from the member list.
-        let may_have_had_standby = matches!(markers.forcing, Forcing::Undecided);
+        let may_have_had_standby = matches!(markers.forcing, Forcing::Undecided | Forcing::Corrupt);
 
         Self {
             role: facts.role,
@@ -332,7 +340,9 @@ mod tests {
     fn a_retry_without_a_record_reckons_with_a_standby() {
         let mut retry = Case::new();
         retry.seat.has_others = false;
-        retry.markers.set_forcing(Forcing::Undecided);
-        assert_eq!(retry.steps(), 2);
+        for forcing in [Forcing::Undecided, Forcing::Corrupt] {
+            retry.markers.set_forcing(forcing);
+            assert_eq!(retry.steps(), 2);
+        }
     }
 }

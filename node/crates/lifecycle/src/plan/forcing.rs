@@ -77,6 +77,8 @@ pub struct ForceAttempt {
     /// For how long this process has polled the others, and listened for their calls.
     pub listened_ms: u64,
     pub callers: Vec<Caller>,
+    /// The result of [`Forcing::may_lose_bump`](super::Forcing::may_lose_bump).
+    pub may_lose_bump: bool,
 }
 
 /// A voter that has dialled this process.

@@ -382,6 +382,7 @@ fn a_failover_needs_ten_seconds_without_a_sign_of_the_voters() {
                 partner: None,
                 listened_ms,
                 callers,
+                may_lose_bump: false,
             },
         })
     };
@@ -405,7 +406,7 @@ fn a_spent_flag_forces_one_of_two_voters_only_if_nobody_else_may_serve() {
             caller: None,
             backups: &Backups::None,
             shortage: None,
-            force: &ForceAttempt { flag, role, partner: Some(PARTNER), listened_ms, callers },
+            force: &ForceAttempt { flag, role, partner: Some(PARTNER), listened_ms, callers, may_lose_bump: false },
         })
     };
     let leaderless =

@@ -125,6 +125,8 @@ pub enum WaitReason {
     ForceInterrupted {
         running_url: Option<String>,
     },
+    /// A forced start was interrupted, its record is corrupt, and the flags of the retry ask for no revision bump.
+    ForceRecordCorrupt,
     /// This member has no data, but has run before under the id that its flags imply.
     AlreadyBootstrapped(MemberId),
     /// The cluster that the flags would bootstrap already runs, and does not have this member.
@@ -291,6 +293,10 @@ impl WaitReason {
             Self::ForceInterrupted { running_url: Some(url) } => format!(
                 "{dir}: a start with --force-new-cluster was interrupted, and the flag is refused now: the member at \
                  {url} is running, and may have writes that are missing here. The data is kept"
+            ),
+            Self::ForceRecordCorrupt => format!(
+                "{dir}: a start with --force-new-cluster was interrupted, and its record is corrupt, so it is not \
+                 known whether that start was to raise the revision. The data is kept"
             ),
             Self::RestoreInterrupted => format!("{dir}: a restore into this directory was interrupted"),
             Self::AlreadyBootstrapped(member) => {
@@ -460,6 +466,7 @@ impl WaitReason {
                  `{allow_force}`, and start with --force-new-cluster again, together with any --notify-clients or \
                  --bump-revision of the interrupted start"
             ),
+            Self::ForceRecordCorrupt => "start with both --force-new-cluster and --notify-clients".to_owned(),
             Self::RestoreInterrupted => "restore again, with --restore-from and --notify-clients".to_owned(),
             Self::AlreadyBootstrapped(member) => format!(
                 "put the directory back, or run {REBUILD}. To do that by hand, run `{}`, add the member again with \

@@ -56,7 +56,9 @@ impl Start<'_> {
 
         let listened_ms = self.probing_since.map_or(0, |since| since.elapsed_ms());
         let Inspection { forced_role: role, partner, .. } = *inspection;
-        ForceAttempt { flag: inspection.markers.force_flag, role, partner, listened_ms, callers }
+        let asks_for_bump = self.parts.options.has_automatic_bump || self.bump_revision_flag() > 0;
+        let may_lose_bump = inspection.markers.forcing.may_lose_bump(asks_for_bump);
+        ForceAttempt { flag: inspection.markers.force_flag, role, partner, listened_ms, callers, may_lose_bump }
     }
 
     /// Drops all other members, bumps the revision if the flags ask for that, and ends the start. If an earlier start
@@ -87,7 +89,7 @@ impl Start<'_> {
 
         if matches!(markers.forcing, Forcing::Undecided) && intent.bump == 0 {
             warn!(
-                "the record of an interrupted forced start is missing or corrupt, so this start does not raise the \
+                "the record of an interrupted forced start is empty or outdated, so this start does not raise the \
                  revision. If the interrupted start was to raise it, restart with both --force-new-cluster and \
                  --notify-clients",
                 file = data.dir.marker_path(Marker::Forcing)
@@ -111,11 +113,14 @@ impl Start<'_> {
         if options.has_automatic_bump {
             return BumpRequest::Automatic { highest_backed_up: highest_backed_up() };
         }
+        BumpRequest::By(self.bump_revision_flag())
+    }
 
-        // With a leftover --restore-from, the value of --bump-revision is part of the restore's settings.
-        match &config.restore {
-            Some(leftover_restore) => BumpRequest::By(leftover_restore.bump_revision),
-            None => BumpRequest::By(options.force_bump_revision),
+    /// Returns the value of `--bump-revision`. With a leftover `--restore-from`, it is part of the restore's settings.
+    fn bump_revision_flag(&self) -> u64 {
+        match &self.parts.config.restore {
+            Some(leftover_restore) => leftover_restore.bump_revision,
+            None => self.parts.options.force_bump_revision,
         }
     }
 

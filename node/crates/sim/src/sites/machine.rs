@@ -21,6 +21,8 @@ pub(super) const RESTART_MS: u64 = 2_000;
 pub(super) const POLL_MS: u64 = 5_000;
 /// How many forced starts in a thousand crash after they have dropped the other members.
 const CRASH_PERMILLE: u64 = 200;
+/// How many of those crashes in a thousand corrupt the record, and are followed by a start without `--notify-clients`.
+const CORRUPT_RECORD_PERMILLE: u64 = 250;
 
 #[derive(Default)]
 pub(super) struct Machine {
@@ -31,6 +33,8 @@ pub(super) struct Machine {
     pub(super) calls: BTreeMap<usize, u64>,
     /// `--force-new-cluster --notify-clients`.
     pub(super) has_force_flags: bool,
+    /// Whether `--notify-clients` is missing from those flags.
+    pub(super) lacks_bump_flag: bool,
     pub(super) data: Option<Data>,
     pub(super) markers: Markers,
     /// Only the checks know the rest. This is whether an operator's order to force it is still open.
@@ -206,6 +210,7 @@ impl Sites {
             partner,
             listened_ms: self.now_ms - machine.start_ms,
             callers: machine.calls.iter().filter_map(caller).collect(),
+            may_lose_bump: machine.markers.forcing.may_lose_bump(!machine.lacks_bump_flag),
         };
         plan::plan(&Situation {
             directory: &directory,
@@ -273,7 +278,12 @@ impl Sites {
         self.drop_others(number, &intent);
         if self.random.permille(CRASH_PERMILLE) {
             self.note(format_args!("machine {number} crashes while it is forced"));
-            self.machines[number].interrupted_at_revision = revision;
+            let machine = &mut self.machines[number];
+            machine.interrupted_at_revision = revision;
+            if self.random.permille(CORRUPT_RECORD_PERMILLE) {
+                machine.markers.set_forcing(Forcing::Corrupt);
+                machine.lacks_bump_flag = true;
+            }
             self.stop(number, RESTART_MS);
             return Ok(());
         }
@@ -315,6 +325,7 @@ impl Sites {
         let machine = &self.machines[number];
         let data = self.data(number);
         let standbys = data.own().standbys.into_iter().map(|id| Member::unstarted(id, Vec::new(), true));
+        let automatic = BumpRequest::Automatic { highest_backed_up: self.highest_backed_up() };
         let facts = ForceFacts {
             directory: &machine.directory(),
             role: machine.role(),
@@ -322,8 +333,8 @@ impl Sites {
             revision: data.revision,
             has_moved: false,
             reported_revision: 0,
-            notifies_clients: true,
-            bump: BumpRequest::Automatic { highest_backed_up: self.highest_backed_up() },
+            notifies_clients: !machine.lacks_bump_flag,
+            bump: if machine.lacks_bump_flag { BumpRequest::By(0) } else { automatic },
         };
         ForceIntent::decide(&machine.markers, &facts)
     }

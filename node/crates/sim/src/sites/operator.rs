@@ -40,6 +40,7 @@ impl Sites {
         self.stop(number, 0);
         let machine = &mut self.machines[number];
         machine.has_force_flags = true;
+        machine.lacks_bump_flag = false;
         machine.set_force_flag(ForceFlag::New);
         machine.is_ordered = true;
     }
@@ -126,6 +127,7 @@ impl Sites {
         machine.data = Some(data);
         machine.markers.dropped = None;
         machine.markers.set_forcing(Forcing::No);
+        machine.lacks_bump_flag = false;
         machine.set_force_flag(machine.markers.force_flag.after_rebuild());
         self.stop(number, RESTART_MS);
     }

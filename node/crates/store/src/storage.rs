@@ -35,6 +35,7 @@ mod tables;
 #[cfg(test)]
 pub mod tests;
 mod tiers;
+mod tree_scan;
 mod trees;
 pub(crate) mod values;
 mod view;
@@ -511,6 +512,12 @@ pub struct StorageView(EngineView);
 /// Records in key order, or in the reverse. It outlives its view, and keeps alive only the tables that it reads.
 pub(crate) struct RecordScan(EngineScan);
 
+pub(crate) enum ScanStep {
+    Record(Record),
+    /// The key of a removed record. Its LSM tombstone stays until a merge into the last level.
+    Removed(Bytes),
+}
+
 impl StorageView {
     pub(crate) fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if key.len() > RECORD_KEY_BYTES_MAX {
@@ -556,6 +563,15 @@ impl StorageView {
         }
     }
 
+    /// The LSM tombstones in the tables of `kv`. A scan may have to pass them all.
+    pub(crate) fn removal_count(&self) -> u64 {
+        match &self.0 {
+            EngineView::Fjall(view) => view.sources.trees.removal_count,
+            #[cfg(any(test, feature = "testing"))]
+            EngineView::Memory(_) => 0,
+        }
+    }
+
     pub(crate) fn limits(&self) -> &StorageLimits {
         match &self.0 {
             EngineView::Fjall(view) => &view.engine.limits,
@@ -585,10 +601,30 @@ fn shorten_bounds<'a>((low, high): KeyBounds<'a>) -> KeyBounds<'a> {
     (shorten(low).map_or(low, Bound::Excluded), shorten(high).map_or(high, Bound::Included))
 }
 
+impl RecordScan {
+    /// Like `next`, in a bounded time. `next` passes any number of removed records.
+    pub(crate) fn step(&mut self) -> Option<Result<ScanStep, StorageError>> {
+        Some(match &mut self.0 {
+            EngineScan::Fjall(scan) => scan.next()?.map(|(key, value)| match value {
+                Some(value) => ScanStep::Record((key, value)),
+                None => ScanStep::Removed(key),
+            }),
+            #[cfg(any(test, feature = "testing"))]
+            EngineScan::Memory(scan) => scan.next()?.map(ScanStep::Record),
+        })
+    }
+}
+
 impl Iterator for RecordScan {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        dispatch!(EngineScan, &mut self.0, |scan| scan.next())
+        loop {
+            match self.step()? {
+                Ok(ScanStep::Removed(_)) => {}
+                Ok(ScanStep::Record(record)) => return Some(Ok(record)),
+                Err(error) => return Some(Err(error)),
+            }
+        }
     }
 }

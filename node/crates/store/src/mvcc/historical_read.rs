@@ -2,12 +2,12 @@
 //!
 //! Such a read scans the engine and skips all other versions of each key. Most such reads are later pages of a list,
 //! just after the first page. Few keys have changed since, so a page takes as many as it can from the key index and the
-//! value cache.
+//! value cache. So does any read of a range that has fewer keys than the engine has LSM tombstones, since a scan might
+//! have to pass those.
 
+use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::Ordering;
-
-use bytes::Bytes;
 
 use crate::mvcc::ReadError;
 use crate::mvcc::key_index::KeyState;
@@ -19,7 +19,7 @@ use crate::mvcc::record::{self, BAD_CHANGE, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::sink::{KeyValueRef, RangeSink};
 use crate::mvcc::store::{
-    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, emit, record_at, scan, visit_version,
+    INDEX_KEYS_MAX, KeyStates, PublishedState, ScanExtent, StoreInner, emit, record_within, scan, visit_version,
 };
 use crate::storage::{Keyspace, StorageView};
 
@@ -29,6 +29,8 @@ const CHANGE_BYTES: u64 = 128;
 const CHANGED_ONE_IN: usize = 8;
 /// A scan of a page costs about as much more than the key index as this many changes for each key.
 const CHANGES_PER_KEY_MAX: usize = 4;
+/// A lookup costs about as much as this many LSM tombstones in a scan.
+const REMOVALS_PER_LOOKUP: usize = 16;
 
 pub(super) struct HistoricalRead<'a> {
     pub(super) keys: KeyRange<'a>,
@@ -38,6 +40,8 @@ pub(super) struct HistoricalRead<'a> {
     pub(super) values: bool,
     /// Whether to count the keys past the limit.
     pub(super) is_counted: bool,
+    /// The LSM tombstones in the whole store.
+    pub(super) removals: usize,
 }
 
 /// The range at the current revision.
@@ -53,14 +57,56 @@ pub(super) struct CurrentRange {
 struct ChangesSince {
     /// The number of keys that the range held then.
     count: usize,
-    /// The first key of the range that was deleted since. Below it, the key index has all keys of that revision.
-    first_deleted: Option<Bytes>,
+    /// The first keys of the range that were deleted since.
+    deleted: BTreeSet<Vec<u8>>,
+    /// The first deleted key that did not fit into that set.
+    first_omitted: Option<Vec<u8>>,
+}
+
+/// A key that may have existed at the older revision, with its present state unless it is deleted.
+type KnownKey<'a> = (&'a [u8], Option<&'a KeyState>);
+
+impl ChangesSince {
+    /// Notes a deleted key, and keeps the first `keys_max` of them.
+    fn add_deleted(&mut self, key: &[u8], keys_max: usize) {
+        if self.first_omitted.as_deref().is_some_and(|omitted| omitted <= key) {
+            return;
+        }
+        self.deleted.insert(key.to_vec());
+        if self.deleted.len() > keys_max {
+            self.first_omitted = self.deleted.pop_last();
+        }
+    }
+
+    /// The first keys of the range, in order. Up to the last one, they include every key of the older revision.
+    fn known_keys<'a>(&'a self, now: &'a CurrentRange) -> Vec<KnownKey<'a>> {
+        let mut keys: Vec<KnownKey<'a>> = now.first.iter().map(|(key, state)| (key, Some(state))).collect();
+        let has_whole_index = keys.len() == now.count;
+        let last_indexed = keys.last().map(|(key, _)| *key);
+        for key in &self.deleted {
+            if has_whole_index || Some(&key[..]) < last_indexed {
+                keys.push((key, None));
+            }
+        }
+        keys.sort_by_key(|(key, _)| *key);
+        keys.dedup_by_key(|(key, _)| *key);
+        if let Some(omitted) = &self.first_omitted {
+            keys.retain(|(key, _)| *key < &omitted[..]);
+        }
+        keys
+    }
 }
 
 impl HistoricalRead<'_> {
-    /// The limit, if the read is for a page and counts the whole range.
-    fn page(&self) -> Option<usize> {
-        self.limit.filter(|_| self.is_counted && !matches!(self.keys, KeyRange::One(_)))
+    /// The limit, if the read begins with the key index. `count` is the number of keys that the range has now.
+    fn page(&self, count: usize) -> Option<usize> {
+        if matches!(self.keys, KeyRange::One(_)) {
+            return None;
+        }
+        if count < self.removals && count <= INDEX_KEYS_MAX {
+            return Some(self.limit.unwrap_or(usize::MAX));
+        }
+        self.limit.filter(|_| self.is_counted)
     }
 
     /// Copies what the read needs from the key index.
@@ -68,7 +114,7 @@ impl HistoricalRead<'_> {
         let usage = published.index.usage(self.keys);
         let [count, by_bytes] =
             [usage.keys, usage.bytes / CHANGE_BYTES].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
-        let limit = self.page().unwrap_or(0).min(count).min(INDEX_KEYS_MAX);
+        let limit = self.page(count).unwrap_or(0).min(count).min(INDEX_KEYS_MAX);
         let first = KeyStates::collect(&published.index, self.keys, limit);
         CurrentRange { revision: published.revision, count, break_even_changes: count.max(by_bytes), first }
     }
@@ -82,10 +128,8 @@ impl HistoricalRead<'_> {
         sink: &mut dyn RangeSink,
     ) -> Result<usize, ReadError> {
         let view = inner.storage.view();
-        let Some(limit) = self.page() else {
-            let extent = if self.is_counted { ScanExtent::FirstAndCount } else { ScanExtent::First };
-            let extent = self.limit.map_or(ScanExtent::All, extent);
-            return scan(&view, self.keys, self.at, extent, self.values, budget, sink);
+        let Some(limit) = self.page(now.count) else {
+            return scan(&view, self.keys, self.at, self.scan_extent(), self.values, budget, sink);
         };
         let known_count = inner.page_counts.get(self.at, self.keys);
         // With a known count, the changes serve only to use the key index.
@@ -93,23 +137,22 @@ impl HistoricalRead<'_> {
             Some(_) => now.break_even_changes.min(limit.saturating_mul(CHANGES_PER_KEY_MAX)),
             None => now.break_even_changes,
         };
-        let changes = count_from_changes(&view, self.keys, self.at, now, changes_max, budget)?;
+        let changes = self.count_from_changes(&view, now, changes_max, budget)?;
         let mut page = PageEnd::new(sink, limit);
         let count = match (changes, known_count) {
-            (Some(ChangesSince { count, first_deleted }), _) => {
-                let is_indexed = |key: &[u8]| first_deleted.as_deref().is_none_or(|deleted| key < deleted);
-                let indexed = now.first.iter().take_while(|(key, _)| is_indexed(key));
-                self.read_page(inner, &view, indexed, limit.min(count), budget, &mut page)?;
-                count
+            (Some(since), _) => {
+                self.read_page(inner, &view, since.known_keys(now), limit.min(since.count), budget, &mut page)?;
+                since.count
             }
             (None, Some(count)) => {
                 scan(&view, self.keys, self.at, ScanExtent::First(limit), self.values, budget, &mut page)?;
                 count
             }
-            (None, None) => {
-                scan(&view, self.keys, self.at, ScanExtent::FirstAndCount(limit), self.values, budget, &mut page)?
-            }
+            (None, None) => scan(&view, self.keys, self.at, self.scan_extent(), self.values, budget, &mut page)?,
         };
+        if !self.is_counted {
+            return Ok(count.min(limit));
+        }
         // A read that a compaction has overtaken may have miscounted.
         let is_intact = self.at >= ChangeId::end_of(Revision(inner.compacted.load(Ordering::Acquire)));
         if let Some(last_key) = page.last_key.filter(|_| is_intact && count > limit) {
@@ -118,37 +161,51 @@ impl HistoricalRead<'_> {
         Ok(count)
     }
 
-    /// Passes `left` keys to `sink`. `indexed` are index keys that include every key of that revision. A scan finds the
-    /// rest.
-    fn read_page<'k>(
+    fn scan_extent(&self) -> ScanExtent {
+        match self.limit {
+            None => ScanExtent::All,
+            Some(limit) if self.is_counted => ScanExtent::FirstAndCount(limit),
+            Some(limit) => ScanExtent::First(limit),
+        }
+    }
+
+    /// Passes `left` keys to `sink`, beginning with the known ones. A scan finds the rest.
+    fn read_page(
         &self,
         inner: &StoreInner,
         view: &StorageView,
-        indexed: impl Iterator<Item = (&'k [u8], &'k KeyState)>,
+        known: Vec<KnownKey<'_>>,
         mut left: usize,
         budget: &mut ReadBudget,
         sink: &mut dyn RangeSink,
     ) -> Result<(), ReadError> {
         let mut loader = ValueLoader::new(inner);
-        let mut lookups = left.div_ceil(CHANGED_ONE_IN);
+        let mut lookups = left.div_ceil(CHANGED_ONE_IN) + self.removals / REMOVALS_PER_LOOKUP;
         let mut last = None;
-        for (key, state) in indexed.take(left) {
+        for (key, state) in known {
+            if left == 0 {
+                break;
+            }
             let mut flow = ControlFlow::Continue(());
             let mut bytes = key.len();
             let mut emit_key = |found: KeyValueRef<'_>| {
                 (left, bytes) = (left - 1, bytes + found.value.len());
                 flow = emit(found, sink);
             };
-            if state.modified > self.at {
-                let Some(fewer) = lookups.checked_sub(1) else { break };
-                lookups = fewer;
-                if let Some((id, record)) = record_at(view, key, self.at)? {
-                    visit_version(view, key, id, record, self.values, emit_key)?;
+            match state.filter(|state| state.modified <= self.at) {
+                Some(state) if !self.values => emit_key(KeyValueRef::key_only(key, state)),
+                Some(state) => {
+                    if !loader.load(key, state, |value| emit_key(KeyValueRef::new(key, state, value)))? {
+                        break;
+                    }
                 }
-            } else if !self.values {
-                emit_key(KeyValueRef::key_only(key, state));
-            } else if !loader.load(key, state, |value| emit_key(KeyValueRef::new(key, state, value)))? {
-                break;
+                None if lookups == 0 => break,
+                None => {
+                    lookups -= 1;
+                    if let Some((id, record)) = record_within(view, key, self.at, budget)? {
+                        visit_version(view, key, id, record, self.values, emit_key)?;
+                    }
+                }
             }
             budget.charge(bytes)?;
             if flow.is_break() {
@@ -163,49 +220,49 @@ impl HistoricalRead<'_> {
         };
         scan(view, rest, self.at, ScanExtent::First(left), self.values, budget, sink).map(drop)
     }
-}
 
-/// Counts the keys that the range held at an older change, from the creates and deletes since. `None` if there are more
-/// than `changes_max`.
-fn count_from_changes(
-    view: &StorageView,
-    keys: KeyRange<'_>,
-    at: ChangeId,
-    now: &CurrentRange,
-    changes_max: usize,
-    budget: &mut ReadBudget,
-) -> Result<Option<ChangesSince>, ReadError> {
-    let first = record::rev_key(at);
-    let last = record::rev_key(ChangeId::end_of(now.revision));
-    // Each revision has at least one change.
-    let revisions = usize::try_from(now.revision.0 - at.main.0).expect("read at a revision before the current one");
-    if revisions > changes_max {
-        return Ok(None);
-    }
-    let mut since = ChangesSince { count: now.count, first_deleted: None };
-    let mut records = 0;
-    for found in view.scan_back(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))) {
-        let (_, value) = found?;
-        budget.charge(value.len())?;
-        let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;
-        records += 1;
-        if records > changes_max {
+    /// Counts the keys that the range held at the older change, from the creates and deletes since. `None` if there are
+    /// more than `changes_max`.
+    fn count_from_changes(
+        &self,
+        view: &StorageView,
+        now: &CurrentRange,
+        changes_max: usize,
+        budget: &mut ReadBudget,
+    ) -> Result<Option<ChangesSince>, ReadError> {
+        let first = record::rev_key(self.at);
+        let last = record::rev_key(ChangeId::end_of(now.revision));
+        // Each revision has at least one change.
+        let revisions = usize::try_from(now.revision.0 - self.at.main.0).expect("the revision is not in the future");
+        if revisions > changes_max {
             return Ok(None);
         }
-        if !keys.contains(&change.key) {
-            continue;
-        }
-        // The scan runs backwards, so that the count is never negative.
-        match (change.superseded_bytes > 0, change.tombstone) {
-            (false, false) => since.count -= 1,
-            (true, true) => {
-                since.count += 1;
-                since.first_deleted = since.first_deleted.into_iter().chain([change.key]).min();
+        let deleted_max = self.limit.unwrap_or(usize::MAX).min(INDEX_KEYS_MAX);
+        let mut since = ChangesSince { count: now.count, deleted: BTreeSet::new(), first_omitted: None };
+        let mut records = 0;
+        for found in view.scan_back(Keyspace::Rev, (Bound::Excluded(&first), Bound::Included(&last))) {
+            let (_, value) = found?;
+            budget.charge(value.len())?;
+            let change = ChangeRecord::decode(&value).ok_or(BAD_CHANGE)?;
+            records += 1;
+            if records > changes_max {
+                return Ok(None);
             }
-            (true, false) | (false, true) => {}
+            if !self.keys.contains(&change.key) {
+                continue;
+            }
+            // The scan runs backwards, so that the count is never negative.
+            match (change.superseded_bytes > 0, change.tombstone) {
+                (false, false) => since.count -= 1,
+                (true, true) => {
+                    since.count += 1;
+                    since.add_deleted(&change.key, deleted_max);
+                }
+                (true, false) | (false, true) => {}
+            }
         }
+        Ok(Some(since))
     }
-    Ok(Some(since))
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //!
 //! A cache miss is a point lookup. After several misses in a row, the loader opens an iterator and advances it along
 //! with the keys: a step costs half a microsecond, and a lookup five to eighteen. If the iterator meets many superseded
-//! versions of one key, the loader falls back to a lookup. So keys that are written often cost no more than others.
+//! or removed records before a key, the loader falls back to lookups. So the cost of a key has a bound, whatever was
+//! written or deleted around it.
 
 use std::cmp::Ordering;
 use std::ops::Bound;
@@ -13,11 +14,11 @@ use crate::mvcc::key_index::KeyState;
 use crate::mvcc::record;
 use crate::mvcc::revision::ChangeId;
 use crate::mvcc::store::{NO_VALUE, StoreInner};
-use crate::storage::{Keyspace, RecordScan, StorageError, StorageView};
+use crate::storage::{Keyspace, RecordScan, ScanStep, StorageError, StorageView};
 
 /// Consecutive cache misses before an iterator is opened. Opening one costs about two lookups.
 const MISSES_BEFORE_SCAN: u32 = 3;
-/// Records skipped for one key before the iterator is dropped.
+/// Records and removals skipped for one key before the iterator is dropped.
 const STEPS_MAX: u32 = 16;
 
 pub(super) struct ValueLoader<'a> {
@@ -66,8 +67,8 @@ impl<'a> ValueLoader<'a> {
             (view, scan)
         });
         for _ in 0..STEPS_MAX {
-            let Some(record) = scan.next() else { break };
-            let (record_key, value) = record?;
+            let Some(step) = scan.step() else { break };
+            let ScanStep::Record((record_key, value)) = step? else { continue };
             match record_key.as_ref().cmp(wanted) {
                 Ordering::Less => {}
                 Ordering::Equal => return view.inline(id.of(key), value).map(Some),
@@ -75,6 +76,7 @@ impl<'a> ValueLoader<'a> {
             }
         }
         self.scan = None;
+        self.misses = 0;
         Ok(None)
     }
 }

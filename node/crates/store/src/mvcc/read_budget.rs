@@ -12,7 +12,7 @@ const BYTES_BETWEEN_YIELDS: usize = 8 << 10;
 /// The remaining budget of one request. All its reads share it.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadBudget {
-    /// Keys that may still be visited, or records in a scan.
+    /// Keys that may still be visited, or records and LSM tombstones in a scan.
     pub keys: usize,
     /// Bytes of keys and values that may still be visited.
     pub bytes: usize,

@@ -36,7 +36,7 @@ use crate::mvcc::value_cache::ValueCache;
 use crate::mvcc::writer::{STATE_RECORD, StoreState};
 use crate::mvcc::{LastApplied, MvccLimits, MvccOptions, ReadError};
 use crate::storage::values::{self, VersionName};
-use crate::storage::{Keyspace, Storage, StorageError, StorageView};
+use crate::storage::{Keyspace, Record, RecordScan, ScanStep, Storage, StorageError, StorageView};
 
 /// The most keys copied from the index under its lock, in about half a millisecond. Larger reads scan the engine,
 /// without a lock.
@@ -290,7 +290,8 @@ impl Store {
                 return Err(ReadError::OverBudget);
             }
             let limit = if query.count_only { Some(0) } else { params.limit };
-            let historical = HistoricalRead { keys, at, limit, values, is_counted: params.is_counted };
+            let removals = usize::try_from(self.0.storage.view().removal_count()).unwrap_or(usize::MAX);
+            let historical = HistoricalRead { keys, at, limit, values, is_counted: params.is_counted, removals };
             let now = historical.capture(&published);
             drop(published);
             historical.read(&self.0, &now, budget, sink)?
@@ -559,7 +560,7 @@ pub(super) fn scan(
         return Ok(0);
     }
     if let KeyRange::One(key) = keys {
-        let Some((id, record)) = record_at(view, key, at)? else { return Ok(0) };
+        let Some((id, record)) = record_within(view, key, at, budget)? else { return Ok(0) };
         budget.charge(if values { record::inline_bytes(&record) } else { record.len() })?;
         if extent != ScanExtent::FirstAndCount(0) {
             // This is the only key, so a break changes nothing.
@@ -584,8 +585,14 @@ pub(super) fn scan(
     let mut key = Vec::new();
     let mut steps = 0;
     let mut records = view.scan(Keyspace::Kv, (Bound::Included(&from), to));
-    while let Some(record) = records.next() {
-        let (record_key, value) = record?;
+    while let Some(step) = records.step() {
+        let (record_key, value) = match step? {
+            ScanStep::Record(record) => record,
+            ScanStep::Removed(record_key) => {
+                budget.charge(record_key.len())?;
+                continue;
+            }
+        };
         budget.charge(record_key.len() + value.len())?;
         let (prefix, id) = record::split_kv_key(&record_key).ok_or(BAD_KV_KEY)?;
         if id > at || decided == prefix {
@@ -655,21 +662,36 @@ pub(super) fn load_version(
 }
 
 /// The record of one key as of a change. `None` if the key did not exist then.
-pub(super) fn record_at(
+fn record_at(view: &StorageView, key: &[u8], at: ChangeId) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
+    versions_from(view, key, at).next().transpose().map(|newest| newest.and_then(unless_tombstone))
+}
+
+/// Like [`record_at`]. A key that was often deleted may have many removed records, so each one is charged.
+pub(super) fn record_within(
     view: &StorageView,
     key: &[u8],
     at: ChangeId,
-) -> Result<Option<(ChangeId, Bytes)>, StorageError> {
-    let from = record::kv_key(key, at);
-    let prefix = record::kv_prefix(key);
-    let Some(found) = view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Unbounded)).next() else {
-        return Ok(None);
-    };
-    let (record_key, value) = found?;
-    Ok(match record::split_kv_key(&record_key) {
-        Some((found, id)) if found == prefix && !record::is_tombstone(&value) => Some((id, value)),
-        _ => None,
-    })
+    budget: &mut ReadBudget,
+) -> Result<Option<(ChangeId, Bytes)>, ReadError> {
+    let mut versions = versions_from(view, key, at);
+    while let Some(step) = versions.step() {
+        match step? {
+            ScanStep::Record(newest) => return Ok(unless_tombstone(newest)),
+            ScanStep::Removed(record_key) => budget.charge(record_key.len())?,
+        }
+    }
+    Ok(None)
+}
+
+/// The versions of one key, from a change back to the oldest.
+fn versions_from(view: &StorageView, key: &[u8], at: ChangeId) -> RecordScan {
+    let (from, to) = (record::kv_key(key, at), record::after_versions(record::kv_prefix(key)));
+    view.scan(Keyspace::Kv, (Bound::Included(&from), Bound::Excluded(&to)))
+}
+
+fn unless_tombstone((record_key, record): Record) -> Option<(ChangeId, Bytes)> {
+    let (_, id) = record::split_kv_key(&record_key)?;
+    (!record::is_tombstone(&record)).then_some((id, record))
 }
 
 /// Calls `visit` with a version. Without `values` its value is left empty.

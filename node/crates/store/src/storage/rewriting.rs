@@ -183,11 +183,13 @@ impl FjallEngine {
         let bounds = (Bound::Included(&range.0[..]), Bound::Included(&range.1[..]));
         let state = self.trees.with_state(|state| state);
         let mut filter = self.filters[keyspace as usize].as_ref().map(|make| make());
-        let is_live = move |record: &Result<(Bytes, Bytes), _>| match (record, &mut filter) {
-            (Ok((key, _)), Some(filter)) => !filter.should_drop(key),
-            (Err(_), _) | (_, None) => true,
+        let keep_live = move |write: Write| match write {
+            Ok((_, None)) => None,
+            Ok((key, Some(_))) if filter.as_mut().is_some_and(|filter| filter.should_drop(&key)) => None,
+            Ok((key, Some(value))) => Some(Ok((key, value))),
+            Err(error) => Some(Err(error)),
         };
-        let mut live = self.trees.scan(keyspace, bounds, ScanOrder::Forward, &state).filter(is_live).peekable();
+        let mut live = self.trees.scan(keyspace, bounds, ScanOrder::Forward, &state).filter_map(keep_live).peekable();
         let mut contribute = move |(key, is_removal): (Bytes, bool)| {
             while live.next_if(|record| matches!(record, Ok((found, _)) if *found < key)).is_some() {}
             match live.next_if(|record| !matches!(record, Ok((found, _)) if *found > key)).transpose()? {

@@ -1,7 +1,7 @@
 //! fjall's three LSM trees. They get records only by ingestion, so their journal and their memtables stay empty.
 //!
-//! This module, [`super::tables`], [`super::lookup`] and [`super::remains`] use the following hidden items of fjall and
-//! lsm-tree, and no other uses any. The versions of both crates are pinned for that reason.
+//! This module, [`super::tables`], [`super::tree_scan`], [`super::lookup`] and [`super::remains`] use the following
+//! hidden items of fjall and lsm-tree, and no other uses any. The versions of both crates are pinned for that reason.
 //!
 //! | item | reason |
 //! |---|---|
@@ -14,6 +14,7 @@
 //! | `CompactionStrategy::choose` | The tables that a merge would read, and so the space that it needs. |
 //! | `Config::descriptor_table` | The open file of a table that another program has deleted. |
 //! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
+//! | `Table::range`, `MvccStream` | Scans that report removals. |
 //! | `Header`, `Block`, `DataBlock` | The intact blocks of a table that does not open. |
 //! | `Table::regions`, `IndexBlock`, `FilterBlock` | Gets that keep a table's index and filter out of the block cache. |
 
@@ -28,12 +29,13 @@ use fjall::config::{BloomConstructionPolicy, CompressionPolicy, FilterPolicy, Fi
 use fjall::{CompressionType, Database, KeyspaceCreateOptions, Slice};
 use lsm_tree::compaction::{Choice, CompactionStrategy, MoveDown, PullDown};
 use lsm_tree::merge::Merger;
-use lsm_tree::{AbstractTree as _, AnyTree, Config, Guard as _, IterGuardImpl, SequenceNumberCounter, Table};
+use lsm_tree::{AbstractTree as _, AnyTree, Config, SequenceNumberCounter, Table};
 use parking_lot::Mutex;
 
 use super::error::{StorageError, engine_error};
 use super::lookup::{IndexBudget, IndexedTree};
-use super::{KeyBounds, Keyspace, Record, ScanOrder, tables};
+use super::tree_scan::{ScanErrors, TreeRuns, TreeScan};
+use super::{KeyBounds, Keyspace, ScanOrder, tables};
 
 /// fjall's directory layout. It numbers the keyspaces: its own, and then those of [`Keyspace::ALL`].
 pub(super) const KEYSPACES_DIR: &str = "keyspaces";
@@ -78,6 +80,9 @@ pub(super) struct Trees {
 /// The trees at one time. Their tables stay readable while this exists.
 pub(super) struct TreeState {
     seqno: u64,
+    runs: [TreeRuns; 3],
+    /// The removals in the tables of `kv`.
+    pub(super) removal_count: u64,
     /// The tables of `kv`, if they are too large for the block cache.
     versions: Option<IndexedTree>,
     pub(super) table_bytes: u64,
@@ -98,13 +103,6 @@ pub(super) enum Merge {
 
 /// Some tables of a tree.
 pub(super) struct TableSet(Vec<Table>);
-
-pub(super) struct TreeScan {
-    records: Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>,
-    order: ScanOrder,
-    saw_corruption: Arc<AtomicBool>,
-    small_tree: Option<AnyTree>,
-}
 
 impl Trees {
     /// Opens or creates fjall's database, without any check of its files.
@@ -139,14 +137,15 @@ impl Trees {
         let seqno = self.database.visible_seqno();
         let table_bytes = self.all().map(AnyTree::disk_space).sum();
         let l0_runs = self.all().map(AnyTree::l0_run_count).max().unwrap_or(0);
+        // These tables may be newer than `seqno`. They then have records of the frozen buffer, or lack obsolete ones.
+        let runs = Keyspace::ALL.map(|keyspace| TreeRuns::of(self.tree(keyspace)));
+        let removal_count = runs[Keyspace::Kv as usize].removal_count();
         let versions = (self.table_bytes(Keyspace::Kv) > self.unindexed_bytes_max).then(|| {
             let earlier = states.iter().rev().find_map(Weak::upgrade);
             let earlier = earlier.as_ref().and_then(|earlier| earlier.versions.as_ref());
-            // These tables may be newer than `seqno`. They then have records of the frozen buffer, or lack obsolete
-            // ones.
             IndexedTree::new(self.tree(Keyspace::Kv), earlier, &self.index_budget)
         });
-        let state = Arc::new(TreeState { seqno, versions, table_bytes, l0_runs });
+        let state = Arc::new(TreeState { seqno, runs, removal_count, versions, table_bytes, l0_runs });
         states.push(Arc::downgrade(&state));
         publish(state)
     }
@@ -173,9 +172,11 @@ impl Trees {
         order: ScanOrder,
         state: &TreeState,
     ) -> TreeScan {
-        let records = self.tree(keyspace).range::<&[u8], _>(bounds, state.seqno, None);
-        let small_tree = self.if_small(keyspace).cloned();
-        TreeScan { records, order, saw_corruption: Arc::clone(&self.saw_corruption), small_tree }
+        let errors = ScanErrors {
+            saw_corruption: Arc::clone(&self.saw_corruption),
+            small_tree: self.if_small(keyspace).cloned(),
+        };
+        state.runs[keyspace as usize].scan(bounds, order, errors)
     }
 
     /// The tree, if a failed read can afford to verify all its tables. A start fails on those of `sys` before any scrub
@@ -402,19 +403,12 @@ fn options() -> KeyspaceCreateOptions {
         .filter_block_partitioning_policy(PartitioningPolicy::new([false, true]))
 }
 
-impl Iterator for TreeScan {
-    type Item = Result<Record, StorageError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let guard = if self.order == ScanOrder::Forward { self.records.next() } else { self.records.next_back() }?;
-        let record =
-            guard.into_inner().map_err(|error| read_error(error, &self.saw_corruption, self.small_tree.as_ref()));
-        Some(record.map(|(key, value)| (Bytes::from(key), Bytes::from(value))))
-    }
-}
-
 /// Wraps the error of a read, and flags corruption. In a small tree it names the corrupt table.
-fn read_error(error: lsm_tree::Error, saw_corruption: &AtomicBool, small_tree: Option<&AnyTree>) -> StorageError {
+pub(super) fn read_error(
+    error: lsm_tree::Error,
+    saw_corruption: &AtomicBool,
+    small_tree: Option<&AnyTree>,
+) -> StorageError {
     let error = engine_error("a record can't be read")(fjall::Error::Storage(error));
     saw_corruption.fetch_or(error.is_corruption() || error.is_unreadable(), Ordering::Relaxed);
     let named = small_tree.filter(|_| error.is_corruption()).and_then(|tree| tables::check(tree, &mut |_| ()).err());

@@ -8,9 +8,10 @@ use bytes::Bytes;
 
 use super::buffer::{BufferScan, WriteBuffer};
 use super::fjall_engine::FjallEngine;
-use super::trees::{TreeScan, TreeState};
+use super::tree_scan::TreeScan;
+use super::trees::TreeState;
 use super::values::{ValueFiles, ValueReader};
-use super::{KeyBounds, Keyspace, Record, ScanOrder, StorageError};
+use super::{KeyBounds, Keyspace, ScanOrder, StorageError};
 
 /// Everything that holds records at one time. The engine replaces it as a whole, and views keep the one that they began
 /// with.
@@ -30,7 +31,8 @@ pub(super) struct FjallView {
     pub(super) commit: u32,
 }
 
-/// The records of the buffers and of a tree, merged. It outlives its view, and keeps alive only what existed then.
+/// The records and removals of the buffers and of a tree, merged. It outlives its view, and keeps alive only what
+/// existed then.
 pub(super) struct MergedScan {
     /// Newest first.
     buffers: Vec<BufferScan>,
@@ -64,28 +66,24 @@ impl FjallView {
 }
 
 impl Iterator for MergedScan {
-    type Item = Result<Record, StorageError>;
+    type Item = Result<(Bytes, Option<Bytes>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let compare = |a: &[u8], b: &[u8]| if self.order == ScanOrder::Forward { a.cmp(b) } else { b.cmp(a) };
-        loop {
-            // Of equal keys this takes the first, which is the newest.
-            let heads = self.buffers.iter_mut().enumerate().filter_map(|(at, scan)| Some((at, scan.peek()?.key())));
-            let Some((newest, key)) = heads.min_by(|(_, a), (_, b)| compare(a, b)) else { return self.tree.next() };
-            match self.tree.peek().map(|stored| stored.as_ref().map(|(stored, _)| compare(stored, key))) {
-                Some(Err(_) | Ok(Ordering::Less)) => return self.tree.next(),
-                Some(Ok(Ordering::Equal)) => drop(self.tree.next()),
-                Some(Ok(Ordering::Greater)) | None => {}
-            }
-            let write = self.buffers[newest].next()?;
-            for older in &mut self.buffers[newest + 1..] {
-                if older.peek().is_some_and(|older| older.key() == write.key()) {
-                    older.next();
-                }
-            }
-            if let (key, Some(value)) = write.split() {
-                return Some(Ok((key, value)));
+        // Of equal keys this takes the first, which is the newest.
+        let heads = self.buffers.iter_mut().enumerate().filter_map(|(at, scan)| Some((at, scan.peek()?.key())));
+        let Some((newest, key)) = heads.min_by(|(_, a), (_, b)| compare(a, b)) else { return self.tree.next() };
+        match self.tree.peek().map(|stored| stored.as_ref().map(|(stored, _)| compare(stored, key))) {
+            Some(Err(_) | Ok(Ordering::Less)) => return self.tree.next(),
+            Some(Ok(Ordering::Equal)) => drop(self.tree.next()),
+            Some(Ok(Ordering::Greater)) | None => {}
+        }
+        let write = self.buffers[newest].next()?;
+        for older in &mut self.buffers[newest + 1..] {
+            if older.peek().is_some_and(|older| older.key() == write.key()) {
+                older.next();
             }
         }
+        Some(Ok(write.split()))
     }
 }

@@ -30,6 +30,44 @@ fn all() -> RangeQuery {
 }
 
 #[test]
+fn removed_records_count_against_a_scan_and_cost_a_read_by_the_key_index_nothing() {
+    let (_dir, store, mut writer) = filled(2_000);
+    let mut write = |change: &dyn Fn(&mut crate::mvcc::WriteTxn<'_>)| {
+        let mut txn = writer.txn();
+        change(&mut txn);
+        let revision = txn.finish();
+        writer.commit(LastApplied::default()).unwrap();
+        revision
+    };
+    for first in (0..2_000).step_by(100) {
+        let [from, to] = [first + 1, first + 100].map(|key| format!("{key:05}"));
+        write(&|txn| assert_eq!(txn.delete_range(from.as_bytes(), to.as_bytes()), 99));
+    }
+    let then = write(&|txn| assert!(txn.put("00000".into(), "new".into(), 0).is_some()));
+    let expected = store.range(&all()).unwrap().kvs;
+    write(&|txn| assert_eq!(txn.delete_range(b"00100", b""), 1));
+    write(&|txn| assert!(txn.put("00200".into(), "newer".into(), 0).is_some()));
+    writer.compact(then).unwrap();
+    writer.commit(LastApplied::default()).unwrap();
+    // This view is older than any merge that could drop the LSM tombstones.
+    let mut view = None;
+    store.compact_physically(then, &mut || view = Some(store.0.storage.view())).unwrap();
+
+    let small = ReadBudget { keys: 100, ..ReadBudget::UNBOUNDED };
+    let (everything, at) = (KeyRange::From(b"\0"), ChangeId::end_of(then));
+    let first_half = KeyRange::Span(b"\0", b"01000");
+    let view = view.unwrap();
+    let scanned = |keys, mut budget| scan(&view, keys, at, ScanExtent::All, true, &mut budget, &mut Vec::new());
+    assert_eq!(scanned(everything, ReadBudget::UNBOUNDED).unwrap(), 20);
+    assert!(matches!(scanned(first_half, small), Err(ReadError::OverBudget)));
+
+    let old = RangeQuery { revision: then.0, ..all() };
+    assert_eq!(store.range_within(&old, &mut small.clone()).unwrap().kvs, expected);
+    let gone = RangeQuery { key: "00001".into(), revision: then.0, ..RangeQuery::default() };
+    assert_eq!(store.range_within(&gone, &mut small.clone()).unwrap().count, 0);
+}
+
+#[test]
 fn only_reads_that_may_exceed_the_scan_budget_are_refused() {
     let (_dir, store, writer) = filled(KEYS);
     let now = writer.revision().0;

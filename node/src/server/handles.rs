@@ -170,7 +170,7 @@ impl SpaceLimits {
             quota_bytes: config.limits.quota_bytes,
         };
         let (sizes, free_space) = (space::DiskUsage::default(), space::FreeSpace::default());
-        sizes.set_allocated_bytes(data.store.sizes().allocated_bytes);
+        sizes.set_store_sizes(data.store.sizes());
         let admitter = Admitter::new(limits, sizes.clone(), free_space.clone(), registry);
         Self { limits, sizes, free_space, admitter }
     }

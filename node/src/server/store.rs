@@ -114,6 +114,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         admitter: handles.space.admitter.clone(),
         consensus: links.handle.clone(),
         members: state.members.clone(),
+        own_id: handles.header_fields.member_id,
         jobs,
         compactions,
         durability: parts.durability,

@@ -1,4 +1,4 @@
-//! Limits the CPU share of a long scan while clients write.
+//! Limits the CPU share of a long scan, and the disk time of a long copy, while clients write.
 //!
 //! On a small machine a scan at full speed takes a quarter of the writes, whatever its priority. So once it has used a
 //! second of CPU, it sleeps between time slices. A slice counts with its CPU time, so a thread that waits for a core is
@@ -71,6 +71,18 @@ pub fn pause_if_due() {
         } else {
             std::thread::sleep(sleep_after(next.cpu - pacer.slice.cpu, wall, pacer.cores));
             pacer.slice = Slice::start();
+        }
+    });
+}
+
+/// Leaves the disk to the WAL for as long as a write of [`paced`] work has taken, if clients write.
+pub fn rest_after_write(took: Duration) {
+    PACER.with_borrow_mut(|slot| {
+        let Some(pacer) = slot.as_mut().filter(|pacer| pacer.slice.wal_entries != pace::wal_entries()) else { return };
+        if pacer.has_become_urgent() {
+            *slot = None;
+        } else {
+            std::thread::sleep(took.min(SLEEP_MAX));
         }
     });
 }

@@ -313,11 +313,11 @@ impl ApplyLoop {
         let applied = begun.elapsed();
         self.parts.tap.sync(&tapped);
         // Before the commit, or a measurement in between would count this batch twice.
-        self.parts.sizes.add_allocated_bytes(bytes);
+        self.parts.sizes.add_counted_bytes(bytes);
         let committed = self.parts.applier.commit(self.parts.applied);
         let committed = committed.unwrap_or_else(|error| self.exit_on(&error));
         if bytes >= MEASURED_BYTES_MIN {
-            self.parts.sizes.set_allocated_bytes(self.parts.applier.store().sizes().allocated_bytes);
+            self.parts.sizes.set_store_sizes(self.parts.applier.store().sizes());
         }
         // A failed attempt has nothing to protect, and a flush would meet the same read error.
         if entries > 0 {
@@ -429,7 +429,7 @@ impl ApplyLoop {
         self.stopped_at.clear();
         // The sender may not have compacted physically yet. The disk thread finds out.
         self.parts.compactions.push(store.compacted());
-        self.parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
+        self.parts.sizes.set_store_sizes(store.sizes());
         info!("applied snapshot", "snapshot-index" = applied.index.get(), revision = store.revision().0);
         self.parts.tap.restart_at(applied.index, store.revision());
         self.parts.feed.replace_store(store);

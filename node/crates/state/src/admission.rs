@@ -328,9 +328,9 @@ impl Admitter {
         validation::range_query(request)
     }
 
-    /// The last known size of the store and its quota, in bytes. A quota of 0 means none.
+    /// The last known size of the store as the quota counts it, and the quota, in bytes. A quota of 0 means none.
     pub fn space(&self) -> (u64, u64) {
-        (self.disk_usage.allocated_bytes(), self.quota_bytes().unwrap_or(0))
+        (self.disk_usage.counted_bytes(), self.quota_bytes().unwrap_or(0))
     }
 
     /// The size of the store past which writes are refused. `None` when the quota is off.
@@ -369,7 +369,7 @@ impl Admitter {
 
     /// Whether this member's store has reached the quota.
     pub fn is_over_quota(&self) -> bool {
-        self.quota_bytes().is_some_and(|quota| self.disk_usage.allocated_bytes() >= quota)
+        self.quota_bytes().is_some_and(|quota| self.disk_usage.counted_bytes() >= quota)
     }
 
     /// Whether to query the other members' free space now. True once per disk measurement.
@@ -383,7 +383,7 @@ impl Admitter {
         }
         // The quota comes first. Its alarm must outlast that of a low disk.
         match self.quota_bytes() {
-            Some(quota) if self.disk_usage.allocated_bytes() + cost_bytes >= quota => Err(Refusal::NoSpace),
+            Some(quota) if self.disk_usage.counted_bytes() + cost_bytes >= quota => Err(Refusal::NoSpace),
             _ if !self.free_space.fits(cost_bytes) => Err(Refusal::DiskFull),
             _ => Ok(()),
         }
@@ -463,14 +463,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_defragmentation_frees_can_be_written_at_once() {
+    fn garbage_does_not_stop_writes_below_nine_tenths_of_the_quota() {
         let limits = RequestLimits { request_bytes_max: 1 << 20, txn_operations_max: 128, quota_bytes: Some(10_000) };
         let sizes = space::DiskUsage::default();
         let admitter = Admitter::new(limits, sizes.clone(), space::FreeSpace::default(), &PluginRegistry::default());
         let put = WriteRequest::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
-        sizes.set_allocated_bytes(10_000);
+        sizes.set_store_sizes(kuorum_store::mvcc::StoreSizes { allocated_bytes: 10_000, in_use_bytes: 9_500 });
         assert_eq!(admitter.check(put.clone()).err(), Some(Refusal::NoSpace));
-        sizes.set_reclaimable_bytes(5_000);
+        sizes.set_store_sizes(kuorum_store::mvcc::StoreSizes { allocated_bytes: 12_000, in_use_bytes: 9_000 });
         assert!(admitter.check(put).is_ok());
     }
 }

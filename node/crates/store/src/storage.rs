@@ -55,17 +55,17 @@ pub(crate) use self::cache_sizes::CacheSizes;
 pub use self::corruption::is_open;
 pub use self::error::{FileFault, StorageError};
 use self::fjall_engine::RunningEngine;
-pub use self::garbage::UnscannedHistory;
 pub(crate) use self::garbage::{Census, ObsoleteRecords, TableSize};
+pub use self::garbage::{Garbage, UnscannedHistory};
 pub use self::limits::StorageLimits;
 pub use self::remains::FileCorruption;
 #[cfg(feature = "fuzz")]
 pub use self::values::fuzz;
 pub use self::values::{
-    CollectionStats, CorruptValue, LARGE_BYTES, MEDIUM_BYTES, ValueSource, ValueThreshold, is_large,
+    CollectionStats, CorruptValue, LARGE_BYTES, MEDIUM_BYTES, Tolerance, ValueSource, ValueThreshold, is_large,
 };
 use self::values::{
-    KnownCorruption, Layout, MovedAddresses, Pointer, SupersededBytes, Tolerance, ValueFiles, ValueReader, VersionName,
+    KnownCorruption, Layout, MovedAddresses, Pointer, SupersededBytes, ValueFiles, ValueReader, ValueSpan, VersionName,
 };
 use self::view::{FjallView, MergedScan};
 
@@ -225,7 +225,7 @@ impl Storage {
         WriteBatch::new(self.clone())
     }
 
-    fn commit(&self, writes: Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
+    fn commit(&self, writes: Writes, large: &[LargeVersion]) -> Result<Vec<Pointer>, StorageError> {
         dispatch!(Engine, &self.0, |engine| engine.commit(writes, large))
     }
 
@@ -291,9 +291,9 @@ impl Storage {
         }
     }
 
-    /// The sum of those counts. `None` if it is unknown.
-    pub(crate) fn unscanned_history(&self) -> Option<UnscannedHistory> {
-        *self.fjall()?.garbage.unscanned.lock()
+    pub(crate) fn garbage(&self) -> Garbage {
+        let nothing = Garbage { unscanned: Some(UnscannedHistory::default()), ..Garbage::default() };
+        self.fjall().map_or(nothing, |engine| engine.garbage())
     }
 
     pub(crate) fn set_unscanned_history(&self, unscanned: Option<UnscannedHistory>) {
@@ -350,16 +350,36 @@ impl Storage {
         self.fjall().map(|engine| engine.seal_values()).unwrap_or_default()
     }
 
-    /// Frees the space in `sealed` that none of the pointers names. They must come by address.
+    /// Takes the result of a scan. `live` has the pointers of all live versions, by address.
+    pub(crate) fn mark_values(&self, sealed: &ValueFiles, live: &[Pointer]) {
+        if let Some(engine) = self.fjall() {
+            engine.mark_values(sealed, live);
+        }
+    }
+
+    /// Takes values that a durable compaction has made obsolete.
+    pub(crate) fn mark_dead(&self, dead: &[ValueSpan]) {
+        if let Some(engine) = self.fjall() {
+            engine.mark_dead(dead);
+        }
+    }
+
+    /// Whether a scan has found a file for each live value.
+    pub(crate) fn has_all_values(&self) -> bool {
+        self.fjall().is_none_or(|engine| engine.values.has_all_values.load(Ordering::Relaxed))
+    }
+
+    /// Frees the space of the values in `sealed` that are marked as dead.
     pub(crate) fn collect_values(
         &self,
         sealed: ValueFiles,
-        live: &[Pointer],
         superseded: &SupersededBytes,
         tolerance: Tolerance,
     ) -> Result<CollectionStats, StorageError> {
-        self.fjall()
-            .map_or(Ok(CollectionStats::default()), |engine| engine.collect_values(sealed, live, superseded, tolerance))
+        let Some(engine) = self.fjall() else { return Ok(CollectionStats::default()) };
+        let collected = engine.collect_values(sealed, superseded, tolerance)?;
+        engine.garbage.count_collection();
+        Ok(collected)
     }
 
     /// The bytes of all tables, value files and buffered records.
@@ -370,6 +390,11 @@ impl Storage {
     /// The bytes of the tables of `kv`.
     pub(crate) fn version_table_bytes(&self) -> u64 {
         self.fjall().map_or(0, |engine| engine.trees.table_bytes(Keyspace::Kv))
+    }
+
+    /// The free space of the disk, including the reserve for writes.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.fjall().map_or(u64::MAX, |engine| engine.free_bytes())
     }
 
     /// Fails if the disk has less free space than this.

@@ -79,7 +79,7 @@ impl Member {
     /// Returns the bytes that garbage collection has copied.
     fn compact(&self) -> Result<u64, StorageError> {
         self.store.compact_physically(self.store.compacted(), &mut || {})?;
-        Ok(self.store.collect_values()?.copied_bytes)
+        Ok(self.store.free_values(kuorum_store::storage::Tolerance::HALF)?.copied_bytes)
     }
 
     /// Reads and sorts the history, as a snapshot does.

@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, bounde
 use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::warn;
 use kuorum_config::Config;
-use kuorum_maintenance::background::disk::bytes_to_free;
+use kuorum_maintenance::background::disk::reclaim_garbage;
 use kuorum_snapshot::LiveDatabase;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadError, Store};
@@ -132,8 +132,8 @@ impl MaintenanceThread {
         let store = &self.store;
         let removed = store.compact_physically(store.compacted(), &mut || thread::sleep(self.compaction_pause))?;
         // The member must not begin above its quota.
-        if removed.records_removed > 0 && bytes_to_free(store, self.quota_bytes) > 0 {
-            store.defragment()?;
+        if removed.records_removed > 0 {
+            reclaim_garbage(store, self.quota_bytes)?;
         }
         if store.changes_since_checkpoint() >= INDEX_CHANGES_MAX || store.checkpointed() == Revision(0) {
             store.checkpoint_index()?;

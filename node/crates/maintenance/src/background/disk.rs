@@ -1,40 +1,47 @@
-//! The disk thread: runs physical compactions, defragmentations and the conversion to value files, one at a time.
+//! The disk thread: runs physical compactions, reclaims garbage, defragments, and converts the store to value files,
+//! one at a time.
 //!
-//! Work that frees space and does not fit is retried when space returns. On a low disk, garbage is freed without a
-//! request.
+//! It asks the [`rule`] after each compaction and once a second. Work that frees space and does not fit is retried
+//! when space returns.
 
-mod scans;
+mod hashing;
+mod reclaiming;
+mod rule;
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, after, select, tick};
 use kuorum_base::clock::{self, Stopwatch, throttle};
-use kuorum_base::files::{ballast, disk_reserve};
+use kuorum_base::files::ballast;
 use kuorum_base::pacing;
 use kuorum_base::{error, info, metrics, warn};
 use kuorum_raft::consensus::RaftHandle;
 use kuorum_state::admission::Admitter;
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::apply::CompactionQueue;
-use kuorum_state::cluster::{Feature, Members};
+use kuorum_state::cluster::{Feature, MemberId, Members};
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::compaction::CompactionHash;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{Conversion, CurrentStore, Store};
-use kuorum_store::storage::{CollectionStats, StorageError};
+use kuorum_store::storage::StorageError;
 use tokio::sync::watch;
 
-use self::scans::{Collection, CollectionFacts, HashFacts};
+use self::hashing::HashFacts;
+pub use self::reclaiming::reclaim_garbage;
+use self::reclaiming::{PassEnd, count_versions, defragment, facts_of};
+use self::rule::{Facts, Load};
 use crate::background::{DiskJob, checkpoint};
 
-/// How often the free disk space is checked.
+/// How often the garbage, the quota and the free disk space are checked.
 const SPACE_POLL: Duration = Duration::from_secs(1);
 /// Work that did not fit is retried after this pause even without more free space, since a reader may have held its
 /// files. It takes at most 1/N of the time.
 const FULL_DISK_RETRY: Duration = Duration::from_secs(5);
 const RETRY_TIME_DIVISOR: u32 = 10;
-/// After any other failure, a low disk starts no defragmentation for this long.
+/// After any other failure, and after work that has freed too little, only a compaction or a client starts more work
+/// for this long.
 const FAILURE_PAUSE: Duration = Duration::from_secs(300);
 const COMPACTION_WAITS: &str =
     "a compaction waits for free disk space, so its history was not freed; free some disk space first";
@@ -47,9 +54,6 @@ const LEVEL_POLL: Duration = Duration::from_millis(200);
 const CONVERSION_PAUSE: Duration = Duration::from_millis(10);
 const CONVERSION_RETRY: Duration = Duration::from_secs(10);
 
-/// A defragmentation starts by itself only if that frees at least 1/N of the store, since all the rest is rewritten.
-const RECLAIMABLE_DIVISOR: u64 = 16;
-
 pub struct DiskParts {
     pub store: CurrentStore,
     pub sizes: DiskUsage,
@@ -58,6 +62,7 @@ pub struct DiskParts {
     pub consensus: RaftHandle,
     /// Knows the feature level.
     pub members: Members,
+    pub own_id: MemberId,
     pub jobs: Receiver<DiskJob>,
     pub compactions: CompactionQueue,
     /// Requests of the raft thread to make the store durable, so that old WAL segments can be released.
@@ -73,6 +78,7 @@ pub struct DiskParts {
 
 /// Starts the disk thread and the checkpoint thread. Both end when the stop channel closes, the disk thread last.
 pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
+    measure_near_quota(&parts);
     let checkpointer = checkpoint::start(checkpoint::CheckpointParts {
         store: parts.store.clone(),
         consensus: parts.consensus.clone(),
@@ -87,6 +93,18 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
     })
 }
 
+/// A process knows no garbage until it has scanned the store. Near the quota, that must precede the first write, which
+/// would raise NOSPACE.
+fn measure_near_quota(parts: &DiskParts) {
+    let store = parts.store.get();
+    if facts_of(&store, parts.admitter.quota_bytes(), Load::Idle).may_count_garbage_against_quota() {
+        info!("measuring the garbage before the member serves, since the store is near its quota");
+        // After a failure the thread tries again, and reports it.
+        store.measure_garbage().ok();
+        parts.sizes.set_store_sizes(store.sizes());
+    }
+}
+
 fn run(parts: &DiskParts) {
     throttle::lower_priority(NICENESS);
     let compacted_unix_ms = clock::unix_ms();
@@ -94,6 +112,7 @@ fn run(parts: &DiskParts) {
         parts,
         compaction: None,
         failure: None,
+        seen_revision: parts.store.get().revision(),
         compacted_unix_ms,
         is_first_of_hour: false,
         hashed_unix_ms: 0,
@@ -118,13 +137,15 @@ fn run(parts: &DiskParts) {
     }
 }
 
-/// Frees disk space: by a physical compaction, then by garbage collection, then by a defragmentation.
+/// Frees disk space: by a physical compaction, and then by the steps of the rule or by a defragmentation.
 struct Reclaimer<'a> {
     parts: &'a DiskParts,
     /// The compaction that is due, or waits for free disk space.
     compaction: Option<Revision>,
     /// The failure of the last run.
     failure: Option<Failure>,
+    /// The store's revision at the last poll, or when the last compaction began. A later one shows that clients write.
+    seen_revision: Revision,
     /// The time of the last compaction, or of the start.
     compacted_unix_ms: u64,
     /// Whether that compaction was the first in its hour.
@@ -135,7 +156,7 @@ struct Reclaimer<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reclaim {
-    /// Defragments only near the quota or on a low disk.
+    /// What the rule finds due.
     AsNeeded,
     All,
 }
@@ -152,62 +173,39 @@ impl Reclaimer<'_> {
         if to.0 > *self.parts.compacted.borrow() {
             self.compaction = Some(to);
             let last_unix_ms = std::mem::replace(&mut self.compacted_unix_ms, clock::unix_ms());
-            self.is_first_of_hour = scans::is_first_of_hour(last_unix_ms, self.compacted_unix_ms);
-            let (store, admitter) = (self.parts.store.get(), self.parts.admitter.clone());
-            let (jobs, compactions) = (self.parts.jobs.clone(), self.parts.compactions.due().clone());
-            let is_urgent = move || {
-                // The repair of a value waits for this work too.
-                let is_awaited = !jobs.is_empty() || !compactions.is_empty() || !store.corrupt_values().is_empty();
-                is_awaited || is_short_of_space(&store, admitter.quota_bytes())
-            };
-            // A failure is logged.
-            pacing::paced(is_urgent, || self.run(Reclaim::AsNeeded).ok());
+            self.is_first_of_hour = hashing::is_first_of_hour(last_unix_ms, self.compacted_unix_ms);
+            self.seen_revision = self.parts.store.get().revision();
+            self.run_paced();
         }
     }
 
+    fn run_paced(&mut self) {
+        let (store, admitter) = (self.parts.store.get(), self.parts.admitter.clone());
+        let (jobs, compactions) = (self.parts.jobs.clone(), self.parts.compactions.due().clone());
+        let is_urgent = move || {
+            // The repair of a value waits for this work too.
+            let is_awaited = !jobs.is_empty() || !compactions.is_empty() || !store.corrupt_values().is_empty();
+            is_awaited || facts_of(&store, admitter.quota_bytes(), Load::Idle).is_short_of_space()
+        };
+        // A failure is logged.
+        pacing::paced(is_urgent, || self.run(Reclaim::AsNeeded).ok());
+    }
+
     fn choose_hash(&self, store: &Store, to: Revision) -> CompactionHash {
-        scans::compaction_hash(HashFacts {
+        hashing::compaction_hash(HashFacts {
             versions: count_versions(store),
             covered_revisions: to.0.abs_diff(store.physically_compacted().0),
             revision: to.0.unsigned_abs(),
             has_peers: self.parts.members.count() > 1,
             has_older_peers: self.parts.members.level().require(Feature::SkippedHashes).is_err(),
             is_first_of_hour: self.is_first_of_hour,
-            has_hash_of_minute: scans::is_same_minute(self.hashed_unix_ms, self.compacted_unix_ms),
+            has_hash_of_minute: hashing::is_same_minute(self.hashed_unix_ms, self.compacted_unix_ms),
         })
     }
 
-    fn choose_collection(&self, store: &Store) -> Collection {
-        if self.compaction.is_none() {
-            return Collection::BeforeReply;
-        }
-        scans::collection(CollectionFacts {
-            versions: count_versions(store),
-            allocated_bytes: store.sizes().allocated_bytes,
-            unscanned: store.unscanned_history(),
-            is_short_of_space: is_short_of_space(store, self.parts.admitter.quota_bytes()),
-        })
-    }
-
-    fn collect_values(&self, store: &Store) -> Result<(), StorageError> {
-        let started = Stopwatch::start();
-        let is_urgent = is_short_of_space(store, self.parts.admitter.quota_bytes());
-        let CollectionStats { copied_bytes, freed_bytes } =
-            if is_urgent { store.collect_values()? } else { store.collect_values_lazily()? };
-        if copied_bytes + freed_bytes > 0 {
-            let took = format!("{:.3}s", started.elapsed().as_secs_f64());
-            info!(
-                "collected garbage in value files",
-                "freed-bytes" = freed_bytes,
-                "copied-bytes" = copied_bytes,
-                took = took
-            );
-        }
-        Ok(())
-    }
-
-    /// Answers the clients that wait for the compaction.
+    /// Answers the clients that wait for the compaction. They can write into the freed space at once.
     fn report_compaction(&mut self) {
+        self.parts.sizes.set_store_sizes(self.parts.store.get().sizes());
         if let Some(to) = self.compaction.take() {
             self.parts.compacted.send_replace(to.0);
         }
@@ -215,16 +213,19 @@ impl Reclaimer<'_> {
 
     fn poll(&mut self) {
         let store = self.parts.store.get();
+        let revision = store.revision();
+        let has_steps = || !rule::due_steps(&observe(self.parts, &store, self.seen_revision)).is_empty();
         let is_due = match self.failure {
             Some(Failure { needed_bytes: Some(bytes), since, pause }) => {
                 since.elapsed() >= pause || store.check_free_space(bytes).is_ok()
             }
-            Some(Failure { needed_bytes: None, since, pause }) => since.elapsed() >= pause && relieves_low_disk(&store),
-            None => relieves_low_disk(&store),
+            Some(Failure { needed_bytes: None, since, pause }) => since.elapsed() >= pause && has_steps(),
+            None => has_steps(),
         };
         if is_due {
-            self.run(Reclaim::AsNeeded).ok();
+            self.run_paced();
         }
+        self.seen_revision = revision;
     }
 
     fn run(&mut self, extent: Reclaim) -> Result<(), Refusal> {
@@ -233,9 +234,16 @@ impl Reclaimer<'_> {
         let (started, _claim) = (Stopwatch::start(), is_requested.then(ballast::claim));
         let outcome = self.reclaim(extent);
         // The quota check sees the freed space before the operator gets the response.
-        self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
+        self.parts.sizes.set_store_sizes(self.parts.store.get().sizes());
         let was_waiting = self.failure.take().is_some_and(|failure| failure.needed_bytes.is_some());
-        let Err(error) = outcome else { return Ok(()) };
+        let error = match outcome {
+            Ok(PassEnd::Done) => return Ok(()),
+            Ok(PassEnd::Stuck) => {
+                self.failure = Some(Failure { needed_bytes: None, since: Stopwatch::start(), pause: FAILURE_PAUSE });
+                return Ok(());
+            }
+            Err(error) => error,
+        };
         let (needed_bytes, pause) = match error {
             StorageError::NoSpace { needed_bytes, free_bytes } => {
                 if self.compaction.is_some() {
@@ -259,14 +267,14 @@ impl Reclaimer<'_> {
         Err(Refusal::Internal(if self.compaction.is_some() { COMPACTION_WAITS.into() } else { error.to_string() }))
     }
 
-    fn reclaim(&mut self, extent: Reclaim) -> Result<(), StorageError> {
+    fn reclaim(&mut self, extent: Reclaim) -> Result<PassEnd, StorageError> {
         let (parts, store) = (self.parts, self.parts.store.get());
         if let Some(to) = self.compaction {
             let hash = self.choose_hash(&store, to);
             let compacted = compact(parts, to, hash).or_else(|error| match error {
                 // What the compaction has removed so far may free disk space for the rest, even if some garbage stays.
                 StorageError::NoSpace { .. } => {
-                    defragment(parts).ok();
+                    defragment(&store).ok();
                     compact(parts, to, hash)
                 }
                 error => Err(error),
@@ -281,50 +289,31 @@ impl Reclaimer<'_> {
                     return Err(error);
                 }
             }
-        } else if extent == Reclaim::All {
-            return defragment(parts);
         }
-        let collected = match self.choose_collection(&store) {
-            Collection::BeforeReply => self.collect_values(&store),
-            Collection::AfterReply => {
+        if extent == Reclaim::All {
+            self.report_compaction();
+            return defragment(&store).map(|()| PassEnd::Done);
+        }
+        let seen_revision = self.seen_revision;
+        let outcome = reclaiming::run_pass(&store, &|| observe(parts, &store, seen_revision), &mut |step, facts| {
+            if !rule::delays_reply(step, facts) {
                 self.report_compaction();
-                self.collect_values(&store)
             }
-            Collection::Later => Ok(()),
-        };
-        let reclaimable_bytes = bytes_to_free(&store, parts.admitter.quota_bytes());
-        // These bytes stop counting against the quota, so a client that waits for the compaction can write at once.
-        parts.sizes.set_allocated_bytes(store.sizes().allocated_bytes);
-        parts.sizes.set_reclaimable_bytes(reclaimable_bytes);
+        });
         self.report_compaction();
-        let is_needed = extent == Reclaim::All || reclaimable_bytes > 0 || relieves_low_disk(&store);
-        let outcome = if is_needed { defragment(parts) } else { collected };
-        parts.sizes.set_reclaimable_bytes(0);
         outcome
     }
 }
 
-/// About the number of versions in the store: one for each key, and one for each revision of its history.
-fn count_versions(store: &Store) -> u64 {
-    store.key_count() + store.revision().0.abs_diff(store.physically_compacted().0)
-}
-
-/// Whether the store nears its quota, or its disk has no space for a quarter more. Garbage that no scan has seen counts
-/// with its upper bound, since its estimate may be far too low.
-fn is_short_of_space(store: &Store, quota_bytes: Option<u64>) -> bool {
-    let allocated_bytes = store.sizes().allocated_bytes;
-    let garbage_bytes_max = store.reclaimable_bytes() + store.unscanned_history().map_or(0, |history| history.bytes);
-    let nears = |quota_bytes| {
-        allocated_bytes >= quota_bytes / 4 * 3 || may_reach_quota(quota_bytes, allocated_bytes, garbage_bytes_max)
-    };
-    quota_bytes.is_some_and(nears)
-        || store.check_free_space(2 * disk_reserve::reserved_bytes() + allocated_bytes / 4).is_err()
-}
-
-/// Whether writes are refused for lack of disk space, or soon will be, and a defragmentation would free much.
-fn relieves_low_disk(store: &Store) -> bool {
-    let is_low = store.check_free_space(disk_reserve::reserved_bytes() * 3 / 2).is_err();
-    is_low && store.reclaimable_bytes() > store.sizes().allocated_bytes / RECLAIMABLE_DIVISOR
+/// The facts for the rule. Clients count as writing if the store has passed `seen_revision`.
+fn observe(parts: &DiskParts, store: &Store, seen_revision: Revision) -> Facts {
+    let mut load = Load::Idle;
+    if store.revision() != seen_revision {
+        let members = parts.members.list();
+        let rank = members.iter().filter(|member| member.id < parts.own_id).count();
+        load = rule::turn(rank as u64, members.len() as u64, clock::unix_ms());
+    }
+    facts_of(store, parts.admitter.quota_bytes(), load)
 }
 
 /// Records the logged steps of the conversion, so that each line comes once.
@@ -348,7 +337,8 @@ impl ConversionLog {
             }
             Ok(Conversion::Moving | Conversion::Scanning) => {}
             Ok(Conversion::Rewritten) => info!("finished moving large values to value files"),
-            Ok(Conversion::Done) => return LEVEL_POLL,
+            // A Raft snapshot may bring another store.
+            Ok(Conversion::Done) => return SPACE_POLL,
             Err(error) => {
                 if !has_failed {
                     warn!("older large values stay in tables for now; this is retried", error = error.to_string());
@@ -389,62 +379,4 @@ fn compact(parts: &DiskParts, to: Revision, hash: CompactionHash) -> Result<(), 
         took = format!("{seconds:.3}s")
     );
     Ok(())
-}
-
-/// The bytes that a defragmentation must free after a compaction; 0 while the store is well below the quota. etcd
-/// reuses the pages that a compaction frees. The engine allocates new space until it merges its tables, and would reach
-/// the quota with little live data.
-pub fn bytes_to_free(store: &Store, quota_bytes: Option<u64>) -> u64 {
-    let (allocated_bytes, reclaimable_bytes) = (store.sizes().allocated_bytes, store.reclaimable_bytes());
-    match quota_bytes {
-        Some(quota_bytes) if may_reach_quota(quota_bytes, allocated_bytes, reclaimable_bytes) => reclaimable_bytes,
-        _ => 0,
-    }
-}
-
-/// Whether the store may reach the quota before the next compaction.
-fn may_reach_quota(quota_bytes: u64, allocated_bytes: u64, reclaimable_bytes: u64) -> bool {
-    let left_bytes = quota_bytes.saturating_sub(allocated_bytes);
-    // More may be written before the next compaction than since the last one.
-    reclaimable_bytes > (left_bytes / 2).max(allocated_bytes / RECLAIMABLE_DIVISOR)
-}
-
-#[expect(clippy::disallowed_methods, reason = "a clock seam: durations for logs and metrics")]
-fn defragment(parts: &DiskParts) -> Result<(), StorageError> {
-    let started = Instant::now();
-    let metrics = &metrics::get().disk;
-    metrics.defrag_inflight.set(1.0);
-    let before = parts.store.get().sizes().allocated_bytes;
-    let result = parts.store.get().defragment();
-    metrics.defrag_inflight.set(0.0);
-    let seconds = started.elapsed().as_secs_f64();
-    metrics.defrag_seconds.record(seconds);
-    result?;
-    let (after, took) = (parts.store.get().sizes().allocated_bytes, format!("{seconds:.3}s"));
-    info!("finished defragmenting", "bytes-before" = before, "bytes-after" = after, took = took);
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::may_reach_quota;
-
-    #[test]
-    fn a_steady_load_that_fits_below_the_quota_never_reaches_it() {
-        const QUOTA_BYTES: u64 = 1_000;
-        for live_bytes in (0_u64..900).step_by(10) {
-            for written_bytes in (10..=900 - live_bytes).step_by(10) {
-                let mut reclaimable_bytes = 0;
-                for _ in 0..100 {
-                    // Each write replaces another one.
-                    reclaimable_bytes += written_bytes;
-                    let allocated_bytes = live_bytes + reclaimable_bytes;
-                    assert!(allocated_bytes < QUOTA_BYTES, "{live_bytes} in use, {written_bytes} between compactions");
-                    if may_reach_quota(QUOTA_BYTES, allocated_bytes, reclaimable_bytes) {
-                        reclaimable_bytes = 0;
-                    }
-                }
-            }
-        }
-    }
 }

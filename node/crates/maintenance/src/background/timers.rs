@@ -174,7 +174,7 @@ impl ClockThread {
             mark_timeline(&self.parts.consensus, timeline, &mut self.marker, current, now_ms, unix_ms);
             self.rates.sample(now_ms, &self.parts.store.get());
             self.parts.store.get().release_views(now_ms);
-            self.parts.sizes.set_allocated_bytes(self.parts.store.get().sizes().allocated_bytes);
+            self.parts.sizes.set_store_sizes(self.parts.store.get().sizes());
             self.check_commit(now_ms);
         }
     }

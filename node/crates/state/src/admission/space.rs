@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kuorum_base::{error, info};
 use kuorum_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
+use kuorum_store::mvcc::StoreSizes;
 
 /// etcd's estimate for a lease, in bytes (quota.go: leaseOverhead).
 pub(crate) const LEASE_COST: u64 = 64;
@@ -17,22 +18,16 @@ pub struct DiskUsage(Arc<DiskUsageState>);
 
 #[derive(Default)]
 struct DiskUsageState {
-    allocated_bytes: AtomicU64,
-    /// The part of `allocated_bytes` that a running defragmentation frees.
-    reclaimable_bytes: AtomicU64,
+    /// The size that the quota limits, see [`StoreSizes::counted_bytes`].
+    counted_bytes: AtomicU64,
     disk_free_bytes: AtomicU64,
     /// The free bytes and the ballast, of one measurement.
     disk_unused_bytes: AtomicU64,
 }
 
 impl DiskUsage {
-    pub fn set_allocated_bytes(&self, bytes: u64) {
-        self.0.allocated_bytes.store(bytes, Ordering::Release);
-    }
-
-    /// Sets how many allocated bytes a running defragmentation frees. 0 once it has ended.
-    pub fn set_reclaimable_bytes(&self, bytes: u64) {
-        self.0.reclaimable_bytes.store(bytes, Ordering::Release);
+    pub fn set_store_sizes(&self, sizes: StoreSizes) {
+        self.0.counted_bytes.store(sizes.counted_bytes(), Ordering::Release);
     }
 
     pub fn set_disk_free_bytes(&self, bytes: u64) {
@@ -52,16 +47,12 @@ impl DiskUsage {
     }
 
     /// Adds bytes that are about to be written to disk. This is an estimate until the next measurement.
-    pub fn add_allocated_bytes(&self, bytes: u64) {
-        self.0.allocated_bytes.fetch_add(bytes, Ordering::AcqRel);
+    pub fn add_counted_bytes(&self, bytes: u64) {
+        self.0.counted_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    /// The size of the store, less the bytes that a running defragmentation frees.
-    pub(crate) fn allocated_bytes(&self) -> u64 {
-        // They are subtracted twice between the swap of the tables and the end of the defragmentation. That admits a
-        // bit more.
-        let reclaimable_bytes = self.0.reclaimable_bytes.load(Ordering::Acquire);
-        self.0.allocated_bytes.load(Ordering::Acquire).saturating_sub(reclaimable_bytes)
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        self.0.counted_bytes.load(Ordering::Acquire)
     }
 }
 

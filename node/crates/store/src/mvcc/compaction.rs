@@ -4,7 +4,8 @@
 //! 1. hashes the history that it is about to remove, if the caller asks for that;
 //! 2. removes deleted keys record by record, oldest first, so that an older version can never reappear;
 //! 3. lets the engine drop superseded versions whenever it rewrites tables;
-//! 4. drops the changes below the compacted revision.
+//! 4. drops the changes below the compacted revision;
+//! 5. tells the value files which of their values are dead.
 //!
 //! A tombstone ends a generation of its key. It is removed together with the versions since the key was created. The
 //! pass visits every tombstone, so it never looks for a record below a later one. That needs each tombstone to stay
@@ -19,12 +20,11 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 
+use crate::mvcc::ledger::DeadValues;
 use crate::mvcc::record::{self, BAD_CHANGE, BAD_VERSION, ChangeRecord};
 use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::{KvHash, Store};
 use crate::mvcc::{hash, long_scan, startup};
-pub use crate::storage::UnscannedHistory;
-use crate::storage::values::Tolerance;
 use crate::storage::{Keyspace, ObsoleteRecords, StorageError, StorageView, WriteBatch};
 
 /// The `sys` record with the last physical compaction's revision, and the total bytes freed.
@@ -94,6 +94,8 @@ impl Store {
         if to <= before.revision {
             // The disk may have been full after the pass.
             if self.0.floor.get() < before.revision.0 {
+                // A scan since then has not seen the garbage of that pass.
+                self.0.storage.set_unscanned_history(None);
                 self.raise_floor(before.revision, self.checkpointed().next())?;
             }
             return Ok(CompactionStats::default());
@@ -120,14 +122,18 @@ impl Store {
             pause,
         };
         pass.run(before.revision, to)?;
-        let stats = pass.finish(before, to)?;
+        let (stats, dead) = pass.finish(before, to)?;
         // A pass that resumes after a crash or a full disk has hashed a partly removed history. etcd keeps no hash then
         // either.
         if let Some(hash) = hash.filter(|_| !is_resumed) {
             let compact_revision = before.revision.0;
             self.store_compaction_hash(KvHash { hash, compact_revision, hash_revision: to.0, revision: to });
         }
-        self.raise_floor(to, self.checkpointed().next()).map(|()| stats)
+        // After a failure, only a scan finds the dead values again.
+        self.raise_floor(to, self.checkpointed().next()).inspect_err(|_| self.0.storage.set_unscanned_history(None))?;
+        // Only now can no crash make these values readable again.
+        self.0.storage.mark_dead(&dead.values);
+        Ok(stats)
     }
 
     /// The revision of the last finished physical compaction, or 0.
@@ -136,7 +142,7 @@ impl Store {
     }
 
     /// Lets the engine drop what a finished pass has made obsolete, except for the changes from `kept` on.
-    fn raise_floor(&self, to: Revision, kept: Revision) -> Result<(), StorageError> {
+    pub(super) fn raise_floor(&self, to: Revision, kept: Revision) -> Result<(), StorageError> {
         assert!(to <= self.compacted(), "the floor is raised to {to}, above the compacted revision");
         let retained = startup::read_retained(&self.0.storage.view())?;
         let below = ChangeId { main: to.min(kept).max(retained), sub: 0 };
@@ -149,38 +155,6 @@ impl Store {
         self.persist()?;
         self.0.floor.raise(to.0);
         self.0.storage.drop_changes(&record::rev_key(below))
-    }
-
-    /// Rewrites all tables, and the value files that have garbage. Reads and writes go on meanwhile.
-    ///
-    /// # Errors
-    /// `NoSpace` if garbage stays, because not even the smallest step fitted. All that could be freed is free.
-    pub fn defragment(&self) -> Result<(), StorageError> {
-        let _alone = self.0.rewriting.lock();
-        let floor = Revision(self.0.floor.get());
-        if floor.0 > 0 {
-            // An older checkpoint is useless without its changes. If no new one fits, the next start scans the store
-            // instead.
-            if (2..floor.0).contains(&self.checkpointed().next().0) {
-                self.checkpoint_index().ok();
-            }
-            self.raise_floor(floor, floor)?;
-        }
-        if self.0.storage.can_rewrite_without_census() && self.unscanned_history().is_some() {
-            return self.0.storage.rewrite();
-        }
-        self.rewrite(Tolerance::Percent)
-    }
-
-    /// The caller holds the lock `rewriting`.
-    pub(super) fn rewrite(&self, tolerance: Tolerance) -> Result<(), StorageError> {
-        let collected = self.collect(tolerance);
-        let rewritten = self.0.storage.rewrite();
-        match collected {
-            // The tables have freed disk space.
-            Err(StorageError::NoSpace { .. }) if rewritten.is_ok() => self.collect(tolerance).map(drop),
-            collected => collected.and(rewritten),
-        }
     }
 }
 
@@ -290,13 +264,16 @@ impl CompactionPass<'_> {
         std::mem::replace(&mut self.batch, self.store.0.storage.batch()).commit()
     }
 
-    fn finish(mut self, before: CompactionState, to: Revision) -> Result<CompactionStats, StorageError> {
+    fn finish(mut self, before: CompactionState, to: Revision) -> Result<(CompactionStats, DeadValues), StorageError> {
         let freed_bytes = before.freed_bytes + self.stats.bytes_freed;
         self.batch.put(Keyspace::Sys, COMPACTION_RECORD, CompactionState { revision: to, freed_bytes }.encode());
         self.flush()?;
+        let dead = self.store.0.ledger.take_obsolete(to);
+        self.obsolete.pointers = dead.values.len() as u64;
+        self.obsolete.subtract_versions(dead.record_bytes);
         self.store.0.storage.estimate_garbage(self.obsolete, self.store.in_use_bytes());
         self.store.0.freed_bytes.store(freed_bytes, Ordering::Release);
-        Ok(self.stats)
+        Ok((self.stats, dead))
     }
 }
 

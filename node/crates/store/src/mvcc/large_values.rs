@@ -1,9 +1,4 @@
-//! The maintenance of value files: which values are live, their garbage collection, and the conversion of an older
-//! store.
-//!
-//! A value is live unless its version is superseded at or below the floor. The engine knows nothing of that. So one
-//! scan of `kv` marks the live pointers, and no count of garbage has to survive a crash. The same scan measures the
-//! garbage in the tables.
+//! The conversion of an older store to value files, and the choice between overlapping files at a start.
 
 use std::ops::Bound;
 
@@ -11,13 +6,10 @@ use bytes::Bytes;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::warn;
 
-use crate::mvcc::long_scan;
 use crate::mvcc::record::{self, BAD_VERSION, StoredValue};
-use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
-use crate::mvcc::writer::{STATE_RECORD, StoreState};
-use crate::storage::values::{self, Layout, Pointer, SupersededBytes, Tolerance};
-use crate::storage::{CollectionStats, Keyspace, StorageError, UnscannedHistory};
+use crate::storage::values::{self, Layout};
+use crate::storage::{Keyspace, StorageError, Tolerance};
 
 /// How far this process has come with a conversion. After a restart it scans from the first key, and finds less to
 /// move.
@@ -43,63 +35,6 @@ pub enum Conversion {
 }
 
 impl Store {
-    /// Frees the values of versions that physical compactions have made obsolete. At most half of any file is garbage
-    /// then.
-    pub fn collect_values(&self) -> Result<CollectionStats, StorageError> {
-        let _alone = self.0.rewriting.lock();
-        self.collect(Tolerance::Half)
-    }
-
-    /// Like [`Store::collect_values`], but leaves files whose live values are mostly superseded to a later collection.
-    /// At most half of all files together is garbage then.
-    pub fn collect_values_lazily(&self) -> Result<CollectionStats, StorageError> {
-        let _alone = self.0.rewriting.lock();
-        self.collect(Tolerance::HalfOfAll)
-    }
-
-    /// The caller holds the lock `rewriting`.
-    pub(super) fn collect(&self, tolerance: Tolerance) -> Result<CollectionStats, StorageError> {
-        let storage = &self.0.storage;
-        // After a failure, the next compaction must try again.
-        storage.set_unscanned_history(None);
-        let sealed = storage.seal_values();
-        // No record that is missing from the scan may come back after a crash.
-        self.persist()?;
-        let (mut census, state) = storage.begin_census(STATE_RECORD)?;
-        let flushed = ChangeId::end_of(StoreState::or_empty(state).revision);
-        let (mut superseded, mut last_prefix) = (SupersededBytes::default(), Vec::new());
-        let live = self.live_values(&mut |key, record| {
-            let Some((prefix, id)) = record::split_kv_key(key) else { return };
-            if id <= flushed {
-                census.add(Keyspace::Kv, key, record);
-            }
-            // The versions of a key come newest first.
-            if prefix != last_prefix {
-                prefix.clone_into(&mut last_prefix);
-            } else if let Some(pointer) = Pointer::of(record) {
-                superseded.add(&sealed, pointer);
-            }
-        })?;
-        let changes = [ChangeId { main: Revision(self.0.floor.get()), sub: 0 }, flushed].map(record::rev_key);
-        let changes = (Bound::Included(&changes[0][..]), Bound::Included(&changes[1][..]));
-        for (keyspace, bounds) in [(Keyspace::Rev, changes), (Keyspace::Sys, (Bound::Unbounded, Bound::Unbounded))] {
-            long_scan::visit(storage, keyspace, bounds, &mut |_, key, record| {
-                census.add(keyspace, key, record);
-                Ok(())
-            })?;
-        }
-        storage.end_census(census);
-        let collected = storage.collect_values(sealed, &live, &superseded, tolerance)?;
-        storage.set_unscanned_history(Some(UnscannedHistory::default()));
-        Ok(collected)
-    }
-
-    /// The history that the next [`Store::collect_values`] would find. `None` after a start with compacted history,
-    /// and after a collection has failed.
-    pub fn unscanned_history(&self) -> Option<UnscannedHistory> {
-        self.0.storage.unscanned_history()
-    }
-
     /// Chooses between value files with the same addresses, at a start.
     pub(super) fn settle_value_files(&self) -> Result<(), StorageError> {
         if !self.0.storage.has_overlaps() {
@@ -112,22 +47,6 @@ impl Store {
             Ok(Ok(())) => {}
         }
         Ok(())
-    }
-
-    /// The live pointers by address. They are sorted in memory, since a full disk is when a collection is needed most.
-    /// Calls `visit` with each live record of `kv`.
-    pub(super) fn live_values(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<Vec<Pointer>, StorageError> {
-        let (mut live, mut obsolete) = (Vec::new(), self.0.floor.filters()());
-        let all = (Bound::Unbounded, Bound::Unbounded);
-        long_scan::visit(&self.0.storage, Keyspace::Kv, all, &mut |_, key, record| {
-            if !obsolete.should_drop(key) {
-                live.extend(Pointer::of(record));
-                visit(key, record);
-            }
-            Ok(())
-        })?;
-        live.sort_unstable();
-        Ok(live)
     }
 
     /// Takes one step toward a store that has all large values in value files. Earlier releases can't read it after the
@@ -201,7 +120,7 @@ impl Store {
         }
         let has_moved = storage.layout() == Layout::Converting;
         if has_moved {
-            self.rewrite(Tolerance::Half)?;
+            self.rewrite(Tolerance::HALF)?;
         }
         storage.set_layout(Layout::Converted)?;
         Ok(if has_moved { Conversion::Rewritten } else { Conversion::Done })

@@ -301,7 +301,7 @@ fn step(random: &mut StdRng, model: &mut Model, subject: &mut TestStore) {
                 interrupt_compaction(random.random_range(0..4), model, subject);
             }
             subject.store().compact_physically(Revision(model.compacted), &mut || {}).unwrap();
-            subject.store().collect_values_lazily().unwrap();
+            subject.store().free_values(crate::storage::Tolerance::Routine).unwrap();
             subject.store().collect_values().unwrap();
             subject.store().check_tables(&mut |_| ()).unwrap();
             let in_use = subject.store().sizes().in_use_bytes - fixed_bytes(subject);

@@ -243,7 +243,7 @@ impl Store {
 
     fn collect_or_warn(&self) {
         if let Err(error) = self.collect_values() {
-            warn!("a corrupt value file stays until the next compaction", error = error.to_string());
+            warn!("a corrupt value file stays until the next garbage collection", error = error.to_string());
         }
     }
 }

@@ -24,8 +24,18 @@ const RECORDS_PER_DELETE: u64 = 4;
 pub struct StoreSizes {
     /// The bytes of all records, live or obsolete.
     pub allocated_bytes: u64,
-    /// An estimate of the bytes that a defragmentation would leave. It is measured after each physical compaction.
+    /// An estimate of the bytes that a defragmentation would leave. Each physical compaction updates it.
     pub in_use_bytes: u64,
+}
+
+impl StoreSizes {
+    /// Garbage up to the bytes in use divided by this is not worth a rewrite of the store.
+    pub const COUNTED_GARBAGE_DIVISOR: u64 = 16;
+
+    /// The size that the quota limits. Garbage beyond a small part does not count, since the member frees it.
+    pub fn counted_bytes(self) -> u64 {
+        self.allocated_bytes.min(self.in_use_bytes + self.in_use_bytes / Self::COUNTED_GARBAGE_DIVISOR)
+    }
 }
 
 impl Store {

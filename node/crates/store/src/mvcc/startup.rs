@@ -22,6 +22,7 @@ use crate::mvcc::compaction::{COMPACTION_RECORD, CompactionState, RETAINED_RECOR
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::indexer::{VersionIndexer, scan_index};
 use crate::mvcc::key_index::{CheckpointHeader, CheckpointWriter, KeyIndex};
+use crate::mvcc::ledger::ValueLedger;
 use crate::mvcc::limits::UsageCache;
 use crate::mvcc::page_counts::PageCounts;
 use crate::mvcc::pin::RevisionPins;
@@ -175,6 +176,7 @@ fn load(
         compacted: AtomicI64::new(compacted.0),
         compaction_begun: AtomicI64::new(compacted.0),
         values: ValueCache::new(options.value_cache_bytes),
+        ledger: ValueLedger::for_memory(kuorum_base::machine::memory_bytes()),
         page_counts: PageCounts::new(),
         floor,
         written_bytes: AtomicU64::new(state.written_bytes),

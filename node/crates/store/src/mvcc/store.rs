@@ -20,6 +20,7 @@ use crate::mvcc::historical_read::HistoricalRead;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::large_values::ConversionCursor;
+use crate::mvcc::ledger::ValueLedger;
 use crate::mvcc::limits::{self, OverLimit, PrefixLimits, UsageCache, WriteSet};
 use crate::mvcc::loader::ValueLoader;
 use crate::mvcc::page_counts::PageCounts;
@@ -71,6 +72,7 @@ pub(super) struct StoreInner {
     pub(super) published: RwLock<PublishedState>,
     pub(super) compacted: AtomicI64,
     pub(super) values: ValueCache,
+    pub(super) ledger: ValueLedger,
     pub(super) page_counts: PageCounts,
     pub(super) floor: CompactionFloor,
     /// A physical compaction up to this revision may have begun, in this process or an earlier one.
@@ -420,6 +422,11 @@ impl Store {
     pub fn sys_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let records = self.0.storage.view().scan(Keyspace::Sys, (Bound::Included(prefix), Bound::Unbounded));
         records.take_while(|record| record.as_ref().map_or(true, |(name, _)| name.starts_with(prefix))).collect()
+    }
+
+    /// The free space of the disk, including the reserve for writes.
+    pub fn disk_free_bytes(&self) -> u64 {
+        self.0.storage.free_bytes()
     }
 
     /// Fails if the disk has less free space than this.

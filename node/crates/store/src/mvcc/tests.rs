@@ -126,7 +126,7 @@ fn each_lost_file_of_the_engine_is_harmless_or_named() {
 #[test]
 fn tables_that_are_deleted_from_an_open_store_are_written_again_and_a_cut_one_is_named() {
     let test = TestStore::new(false).reopen(|_| ());
-    test.store.rewrite(crate::storage::values::Tolerance::Half).unwrap();
+    test.store.rewrite(crate::storage::Tolerance::HALF).unwrap();
     test.store.rescue_deleted_tables().unwrap();
     let dir = test.dir.path().join("store/keyspaces/1/tables");
     fs::remove_dir_all(&dir).unwrap();

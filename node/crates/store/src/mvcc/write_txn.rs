@@ -326,6 +326,9 @@ impl<'a> WriteTxn<'a> {
             u32::try_from(record_key.len() + head.len() + value.len()).expect("a request is smaller than 4 GiB");
         let superseded_bytes = before.map_or(0, |state| state.record_bytes);
         let change = ChangeRecord { tombstone: put.is_none(), record_bytes, superseded_bytes, put, key: key.clone() };
+        if let Some(before) = &before {
+            self.writer.supersede(before, id);
+        }
         self.writer.write(&record_key, &head, value, &record::rev_key(id), &change.encode());
         record_bytes
     }

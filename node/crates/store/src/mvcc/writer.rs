@@ -13,10 +13,13 @@ use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_base::position::{Index, Term};
 
 use crate::mvcc::batch_view::BatchView;
+use crate::mvcc::key_index::KeyState;
+use crate::mvcc::ledger::Supersession;
 use crate::mvcc::limits::{BatchUsage, PrefixLimits, UsageCache};
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::query::{BadRevision, Change, ChangeKind};
-use crate::mvcc::revision::Revision;
+use crate::mvcc::record;
+use crate::mvcc::revision::{ChangeId, Revision};
 use crate::mvcc::store::Store;
 use crate::mvcc::write_txn::WriteTxn;
 use crate::mvcc::{LastApplied, TouchedKeys};
@@ -43,6 +46,8 @@ pub struct StoreWriter {
     /// Total bytes of records written.
     pub(super) written_bytes: u64,
     pub(super) batch: WriteBatch,
+    /// The versions that `batch` ends, if their values may be in value files.
+    supersessions: Vec<Supersession>,
     /// The memory of the records in `batch`.
     buffered_bytes: u64,
     /// The engine's first error for records that were written before the commit.
@@ -128,6 +133,7 @@ impl StoreWriter {
             compacted,
             written_bytes: state.written_bytes,
             batch,
+            supersessions: Vec::new(),
             buffered_bytes: 0,
             failure: None,
             overlay: Overlay::default(),
@@ -235,10 +241,30 @@ impl StoreWriter {
         self.buffered_bytes += bytes + 2 * RECORD_BYTES;
         if self.buffered_bytes >= self.store.0.options.limits.buffered_bytes_max {
             // Nobody reads records above the revision. If a crash leaves them uncommitted, the next start removes them.
-            let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
-            self.failure = self.failure.take().or(batch.commit().err());
-            self.buffered_bytes = 0;
+            let committed = self.commit_records();
+            self.failure = self.failure.take().or(committed.err());
         }
+    }
+
+    /// Notes that the change `id` ends a version.
+    pub(super) fn supersede(&mut self, before: &KeyState, id: ChangeId) {
+        if before.record_bytes as usize >= self.store.0.storage.value_threshold_bytes() {
+            self.supersessions.push(Supersession::new(before.modified, id.main, before.record_bytes));
+        }
+    }
+
+    /// Passes the buffered records to the engine, and tells the ledger where their values went.
+    fn commit_records(&mut self) -> Result<(), StorageError> {
+        let batch = std::mem::replace(&mut self.batch, self.store.0.storage.batch());
+        self.buffered_bytes = 0;
+        let mut written = Vec::new();
+        batch.commit_with(|record_key, value| {
+            let (_, id) = record::split_kv_key(record_key).expect("the writer has encoded the key");
+            written.push((id, value));
+        })?;
+        self.store.0.ledger.report(&written, &self.supersessions);
+        self.supersessions.clear();
+        Ok(())
     }
 
     /// Collects a change for watchers. Returns its index, which finds its value until the commit.
@@ -294,27 +320,26 @@ impl StoreWriter {
         if let Some(failure) = self.failure.take() {
             return Err(failure);
         }
-        let inner = &self.store.0;
-        let mut batch = std::mem::replace(&mut self.batch, inner.storage.batch());
         for (name, value) in self.sys.drain() {
             match value {
-                Some(value) => batch.put(Keyspace::Sys, name, value),
-                None => batch.remove(Keyspace::Sys, name),
+                Some(value) => self.batch.put(Keyspace::Sys, name, value),
+                None => self.batch.remove(Keyspace::Sys, name),
             }
         }
         let Self { revision, compacted, written_bytes, .. } = *self;
         let state = StoreState { applied, revision, written_bytes };
         if is_enabled(Failpoint::AppliedIndexOutsideBatch) {
-            let mut separate = inner.storage.batch();
+            let mut separate = self.store.0.storage.batch();
             separate.put(Keyspace::Sys, STATE_RECORD, state.encode());
             separate.commit()?;
         }
-        batch.put(Keyspace::Sys, STATE_RECORD, state.encode());
-        batch.commit()?;
+        self.batch.put(Keyspace::Sys, STATE_RECORD, state.encode());
+        self.commit_records()?;
         if let Some(batch_view) = self.batch_view.take() {
             batch_view.set(&self.store);
         }
-        (self.deletions, self.buffered_bytes) = (0, 0);
+        self.deletions = 0;
+        let inner = &self.store.0;
         let written_before = inner.written_bytes.swap(written_bytes, Ordering::AcqRel);
         assert!(written_before <= written_bytes, "{written_bytes} bytes were ever written, after {written_before}");
         assert!(compacted <= revision, "the history is compacted up to {compacted}, and the revision is {revision}");

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::values::ValueSpan;
 use super::{Keyspace, Storage, StorageError, values};
 
 /// Records that are written atomically.
@@ -69,7 +70,16 @@ impl WriteBatch {
     /// Writes the records. Blocks when the engine can't keep up, so async code must not call it.
     /// An error is fatal: it is unknown whether the records are in the store.
     pub fn commit(self) -> Result<(), StorageError> {
-        self.storage.commit(self.writes, &self.large)
+        self.commit_with(|_, _| ())
+    }
+
+    /// Like [`WriteBatch::commit`]. Calls `placed` with the key of each record whose value went to a value file.
+    pub(crate) fn commit_with(self, mut placed: impl FnMut(&[u8], ValueSpan)) -> Result<(), StorageError> {
+        let pointers = self.storage.commit(self.writes, &self.large)?;
+        for (version, pointer) in self.large.iter().zip(pointers) {
+            placed(&version.key, pointer.span());
+        }
+        Ok(())
     }
 }
 

@@ -28,7 +28,7 @@ use super::engine_thread::EngineThread;
 use super::error::{StorageError, engine_error, io_error};
 use super::filters::{self, Filters, RevFloor};
 use super::flusher::{self, FlushRequest};
-use super::garbage::TableGarbage;
+use super::garbage::GarbageCounters;
 use super::merging::MergeState;
 use super::space::SpaceState;
 use super::tables::{self, Tables};
@@ -68,7 +68,7 @@ pub(super) struct FjallEngine {
     // A lock, since a census and a step of a rewrite need trees that no flush changes.
     pub(super) flushing: Mutex<()>,
     pub(super) merges: MergeState,
-    pub(super) garbage: TableGarbage,
+    pub(super) garbage: GarbageCounters,
     pub(super) filters: Filters,
     pub(super) space: SpaceState,
     rev_floor: RevFloor,
@@ -160,7 +160,7 @@ impl RunningEngine {
             flushes,
             flushing: Mutex::default(),
             merges: MergeState::default(),
-            garbage: TableGarbage::default(),
+            garbage: GarbageCounters::default(),
             filters,
             space: SpaceState::default(),
             rev_floor,
@@ -257,43 +257,46 @@ impl FjallEngine {
         self.publish(|sources| sources.value_files = sources.value_files.replaced(&[], Some(file)));
     }
 
-    pub(super) fn commit(&self, writes: Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
+    /// Returns the pointers of the large values, or none if they stay in their records.
+    pub(super) fn commit(&self, writes: Writes, large: &[LargeVersion]) -> Result<Vec<Pointer>, StorageError> {
         self.begun.fetch_add(1, Ordering::AcqRel);
         while self.backlog().is_full() && self.check().is_ok() {
             std::thread::sleep(BACKLOG_POLL);
         }
-        let added_bytes = self.check().map(|()| self.write(writes, large));
+        let written = self.check().map(|()| self.write(writes, large));
         self.ended.fetch_add(1, Ordering::AcqRel);
-        let (added_bytes, backlog) = (added_bytes?, self.backlog());
+        let (pointers, added_bytes) = written?;
+        let backlog = self.backlog();
         if (backlog.full_bytes..backlog.full_bytes + added_bytes).contains(&backlog.buffer_bytes) {
             // If the queue is full, the thread is awake.
             self.flushes.try_send(None).ok();
         }
         std::thread::sleep(backlog.delay(added_bytes));
-        Ok(())
+        Ok(pointers)
     }
 
-    /// Returns the weight that the buffer has gained.
-    fn write(&self, mut writes: Writes, large: &[LargeVersion]) -> u64 {
+    /// Also returns the weight that the buffer has gained.
+    fn write(&self, mut writes: Writes, large: &[LargeVersion]) -> (Vec<Pointer>, u64) {
         let mut appender = self.appender.lock();
-        let values = large.iter().map(|version| &version.value[..]);
-        let pointers = match large.is_empty() || self.values.layout() == Layout::Inline {
-            true => None,
+        let mut pointers = Vec::new();
+        if !large.is_empty() && self.values.layout() != Layout::Inline {
+            let values = large.iter().map(|version| &version.value[..]);
             // A failure is logged. The buffer takes the values then, and a flush waits for disk space.
-            false => appender.append(values, &mut |file| self.add_value_file(file)).ok(),
-        };
-        match &pointers {
-            Some(pointers) => large.iter().zip(pointers).for_each(|(LargeVersion { key, head, .. }, pointer)| {
-                writes.push(Keyspace::Kv, key, Some([&pointer.to_record(head), &[]]));
-            }),
-            None => writes.push_inline(large),
+            pointers = appender.append(values, &mut |file| self.add_value_file(file)).unwrap_or_default();
         }
-        assert!(pointers.as_ref().is_none_or(|pointers| pointers.len() == large.len()), "a large value has no pointer");
-        let value_bytes = pointers.iter().flatten().map(|pointer| u64::from(pointer.value_bytes)).sum();
+        if pointers.is_empty() {
+            writes.push_inline(large);
+        } else {
+            assert_eq!(pointers.len(), large.len(), "a large value has no pointer");
+            for (LargeVersion { key, head, .. }, pointer) in large.iter().zip(&pointers) {
+                writes.push(Keyspace::Kv, key, Some([&pointer.to_record(head), &[]]));
+            }
+        }
+        let value_bytes = pointers.iter().map(|pointer| u64::from(pointer.value_bytes)).sum();
         let active = Arc::clone(&self.sources.read().active);
         let before = active.weight_bytes();
         active.commit(writes, value_bytes);
-        active.weight_bytes() - before
+        (pointers, active.weight_bytes() - before)
     }
 
     pub(super) fn backlog(&self) -> Backlog {

@@ -1,4 +1,4 @@
-//! Estimates how many bytes of the tables a defragmentation would free.
+//! Estimates how many bytes of the store a defragmentation would free.
 //!
 //! Live and dead records may compress very differently, and a scan does not see removed ones. So a census encodes the
 //! live records as a table would, and counts the rest of the tables as garbage. Later merges reduce that by what they
@@ -6,14 +6,14 @@
 //!
 //! Between two censuses, each compaction adds an estimate for what it has made obsolete.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::encoding::encode_varint;
 
 use super::fjall_engine::FjallEngine;
-use super::values::Layout;
+use super::values::{Layout, Pointer, ValueFiles, ValueSpan};
 use super::{Keyspace, StorageError};
 
 /// fjall's layout of a data block. It ends at this many bytes of keys and values.
@@ -27,32 +27,51 @@ const BLOCK_OVERHEAD_BYTES: u64 = 33 + 28;
 const UNSAMPLED_BLOCKS: u64 = 4_096;
 const BLOCKS_PER_SAMPLE: u64 = 7;
 
+/// The garbage of a store, and what is unknown about it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub struct Garbage {
+    /// The garbage in the tables. It is an estimate while there is unscanned history.
+    pub table_bytes: u64,
+    /// The rest of the tables.
+    pub live_table_bytes: u64,
+    /// The LSM tombstones of compacted keys. They take little space, but a scan has to pass each one.
+    pub removals: u64,
+    /// The values in value files that are known to be dead.
+    pub value_bytes: u64,
+    /// The part of those that compactions have named since the last garbage collection.
+    pub new_value_bytes: u64,
+    /// Whether a scan has marked value files since then. It also seals a file, which may be small.
+    pub has_new_scan: bool,
+    /// `None` while it is unknown: after a start with compacted history, and after a failed scan.
+    pub unscanned: Option<UnscannedHistory>,
+}
+
 #[derive(Default)]
-pub(super) struct TableGarbage {
-    trees: [GarbageCounts; 3],
-    /// An estimate of the garbage that value files have got since the last census.
+pub(super) struct GarbageCounters {
+    trees: [TreeGarbage; 3],
+    /// An estimate of the dead values whose place only a scan can tell.
     estimated_value_bytes: AtomicU64,
-    /// `None` while it is unknown: after a start with compacted history, and after a failed collection.
+    new_value_bytes: AtomicU64,
+    has_new_scan: AtomicBool,
     // A lock, since a repair may run a collection on another thread than compactions.
     pub(super) unscanned: Mutex<Option<UnscannedHistory>>,
 }
 
 /// The garbage of a tree is what was found and estimated, less what was freed.
 #[derive(Default)]
-struct GarbageCounts {
+struct TreeGarbage {
     found_bytes: AtomicU64,
     estimated_bytes: AtomicU64,
     freed_bytes: AtomicU64,
 }
 
-/// The history that compactions have made obsolete since the last garbage collection.
+/// The history that compactions have made obsolete since the last scan.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub struct UnscannedHistory {
     pub changes: u64,
-    /// The size of its records and values before compression. They take no more than that on disk.
+    /// The size before compression of its versions, except those whose values are known to be dead. They take no more
+    /// than that on disk.
     pub bytes: u64,
-    /// The part of that whose values are in value files.
-    pub value_file_bytes: u64,
 }
 
 /// The records that one compaction has made obsolete. The sizes are before compression.
@@ -60,6 +79,8 @@ pub struct UnscannedHistory {
 pub(crate) struct ObsoleteRecords {
     pub(crate) changes: u64,
     pub(crate) change_bytes: u64,
+    /// The versions whose values are known to be dead. The sizes below leave them out.
+    pub(crate) pointers: u64,
     pub(crate) small_version_bytes: u64,
     /// Versions whose values are large enough for a value file.
     pub(crate) large_version_bytes: u64,
@@ -104,6 +125,15 @@ struct SampledSize {
     skipped_plain_bytes: u64,
     /// The estimate for what was skipped before the last sample.
     estimated_bytes: u64,
+}
+
+impl ObsoleteRecords {
+    /// Takes out versions that are in value files. The threshold may have been lower when they were written.
+    pub(crate) fn subtract_versions(&mut self, bytes: u64) {
+        let large_bytes = bytes.min(self.large_version_bytes);
+        self.large_version_bytes -= large_bytes;
+        self.small_version_bytes = self.small_version_bytes.saturating_sub(bytes - large_bytes);
+    }
 }
 
 impl TableSize {
@@ -182,7 +212,7 @@ impl Census {
     }
 }
 
-impl GarbageCounts {
+impl TreeGarbage {
     /// Merges may free more than was found. That must not hide later garbage.
     fn forget_surplus(&self) {
         let freed_bytes = self.freed_bytes.load(Ordering::Relaxed);
@@ -191,16 +221,16 @@ impl GarbageCounts {
     }
 }
 
-impl TableGarbage {
+impl GarbageCounters {
     pub(super) fn bytes(&self, keyspace: Keyspace) -> u64 {
-        let GarbageCounts { found_bytes, estimated_bytes, freed_bytes } = &self.trees[keyspace as usize];
+        let TreeGarbage { found_bytes, estimated_bytes, freed_bytes } = &self.trees[keyspace as usize];
         let counted_bytes = found_bytes.load(Ordering::Relaxed) + estimated_bytes.load(Ordering::Relaxed);
         counted_bytes.saturating_sub(freed_bytes.load(Ordering::Relaxed))
     }
 
-    /// Like [`TableGarbage::bytes`], without the estimates since the last census.
+    /// Like [`GarbageCounters::bytes`], without the estimates since the last census.
     fn measured_bytes(&self, keyspace: Keyspace) -> u64 {
-        let GarbageCounts { found_bytes, freed_bytes, .. } = &self.trees[keyspace as usize];
+        let TreeGarbage { found_bytes, freed_bytes, .. } = &self.trees[keyspace as usize];
         found_bytes.load(Ordering::Relaxed).saturating_sub(freed_bytes.load(Ordering::Relaxed))
     }
 
@@ -215,6 +245,11 @@ impl TableGarbage {
         let counts = &self.trees[keyspace as usize];
         counts.forget_surplus();
         counts.estimated_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_collection(&self) {
+        self.new_value_bytes.store(0, Ordering::Relaxed);
+        self.has_new_scan.store(false, Ordering::Relaxed);
     }
 
     pub(super) fn count_freed(&self, keyspace: Keyspace, bytes: u64) {
@@ -245,25 +280,64 @@ impl FjallEngine {
         self.garbage.estimated_value_bytes.store(0, Ordering::Relaxed);
     }
 
-    /// Estimates the garbage of a compaction. It is taken to compress as well as all `plain_bytes` that were in use
-    /// before.
+    /// Estimates the garbage of a compaction. Its versions are taken to compress as well as all `plain_bytes` that were
+    /// in use before.
     pub(super) fn estimate_garbage(&self, obsolete: ObsoleteRecords, plain_bytes: u64) {
-        let ObsoleteRecords { changes, change_bytes, small_version_bytes, large_version_bytes } = obsolete;
+        let ObsoleteRecords { changes, change_bytes, pointers, small_version_bytes, large_version_bytes } = obsolete;
         let stored_bytes = self.allocated_bytes().saturating_sub(self.garbage_bytes()).min(plain_bytes);
-        let on_disk = |bytes: u64| {
-            let scaled = u128::from(bytes) * u128::from(stored_bytes) / u128::from(plain_bytes.max(1));
-            u64::try_from(scaled).expect("the ratio is at most 1")
-        };
-        self.garbage.add_estimate(Keyspace::Rev, on_disk(change_bytes));
+        let on_disk = |bytes: u64| scale(bytes, stored_bytes, plain_bytes);
+        let of_average_size =
+            |keyspace, records| scale(records, self.trees.table_bytes(keyspace), self.trees.record_count(keyspace));
+        self.garbage.add_estimate(Keyspace::Rev, of_average_size(Keyspace::Rev, changes).min(change_bytes));
+
+        // A record with a pointer has about the content of its change record, and the pointer.
+        let pointer_bytes_max = scale(pointers, change_bytes, changes) + pointers * Pointer::BYTES as u64;
+        self.garbage.add_estimate(Keyspace::Kv, of_average_size(Keyspace::Kv, pointers).min(pointer_bytes_max));
+
         let version_bytes = small_version_bytes + large_version_bytes;
         let value_file_bytes = if self.sources().value_files.is_empty() { 0 } else { large_version_bytes };
         self.garbage.add_estimate(Keyspace::Kv, on_disk(version_bytes - value_file_bytes));
         self.garbage.estimated_value_bytes.fetch_add(on_disk(value_file_bytes), Ordering::Relaxed);
         if let Some(unscanned) = &mut *self.garbage.unscanned.lock() {
             unscanned.changes += changes;
-            unscanned.bytes += change_bytes + version_bytes;
-            unscanned.value_file_bytes += value_file_bytes;
+            unscanned.bytes += version_bytes;
         }
+    }
+
+    pub(super) fn mark_values(&self, sealed: &ValueFiles, live: &[Pointer]) {
+        // Values that were written since the seal are no concern of this scan.
+        let newer = self.sources().value_files.first_address_beyond(sealed);
+        let live = &live[..live.partition_point(|pointer| newer.is_none_or(|newer| pointer.span().address < newer))];
+        self.values.mark(sealed, live);
+        self.garbage.has_new_scan.store(!sealed.is_empty(), Ordering::Relaxed);
+    }
+
+    pub(super) fn mark_dead(&self, dead: &[ValueSpan]) {
+        let dead_bytes = self.sources().value_files.mark_dead(dead);
+        self.garbage.new_value_bytes.fetch_add(dead_bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn garbage(&self) -> Garbage {
+        let sources = self.sources();
+        let unscanned = *self.garbage.unscanned.lock();
+        // The tables of a conversion have copies that the size of the store leaves out, and it ends with their rewrite.
+        let table_bytes = match self.values.layout() {
+            Layout::Converting => 0,
+            Layout::Inline | Layout::Apart | Layout::Converted => self.table_garbage_bytes(),
+        };
+        Garbage {
+            table_bytes,
+            live_table_bytes: sources.trees.table_bytes.saturating_sub(table_bytes),
+            removals: sources.trees.removal_count,
+            value_bytes: sources.value_files.garbage_bytes(),
+            new_value_bytes: self.garbage.new_value_bytes.load(Ordering::Relaxed),
+            has_new_scan: self.garbage.has_new_scan.load(Ordering::Relaxed),
+            unscanned,
+        }
+    }
+
+    fn table_garbage_bytes(&self) -> u64 {
+        Keyspace::ALL.into_iter().map(|keyspace| self.garbage.bytes(keyspace)).sum()
     }
 
     /// The bytes of tables and value files that a defragmentation would free.
@@ -272,9 +346,8 @@ impl FjallEngine {
             // The size of the store leaves out the copies in the tables.
             Layout::Converting => 0,
             Layout::Inline | Layout::Apart | Layout::Converted => {
-                let tables: u64 = Keyspace::ALL.into_iter().map(|keyspace| self.garbage.bytes(keyspace)).sum();
                 let estimated_value_bytes = self.garbage.estimated_value_bytes.load(Ordering::Relaxed);
-                tables + self.sources().value_files.garbage_bytes() + estimated_value_bytes
+                self.table_garbage_bytes() + self.sources().value_files.garbage_bytes() + estimated_value_bytes
             }
         }
     }
@@ -284,6 +357,12 @@ impl FjallEngine {
     pub(super) fn live_table_bytes(&self, keyspace: Keyspace) -> u64 {
         self.trees.table_bytes(keyspace).saturating_sub(self.garbage.measured_bytes(keyspace))
     }
+}
+
+/// `number * numerator / denominator`, without an overflow in between.
+fn scale(number: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = u128::from(number) * u128::from(numerator) / u128::from(denominator.max(1));
+    u64::try_from(scaled).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

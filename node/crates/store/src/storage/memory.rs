@@ -14,7 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::batch::{self, LargeVersion};
-use super::values::KnownCorruption;
+use super::values::{KnownCorruption, Pointer};
 use super::{Engine, FilterFactory, KeyBounds, Keyspace, Record, ScanOrder, Storage, StorageError};
 
 /// Records in one table of `rev`. Only whole tables are dropped.
@@ -124,7 +124,11 @@ impl MemoryEngine {
     }
 
     // No write fails here. The results only match the other one's signatures.
-    pub(super) fn commit(&self, mut writes: batch::Writes, large: &[LargeVersion]) -> Result<(), StorageError> {
+    pub(super) fn commit(
+        &self,
+        mut writes: batch::Writes,
+        large: &[LargeVersion],
+    ) -> Result<Vec<Pointer>, StorageError> {
         writes.push_inline(large);
         let split = writes.into_iter().map(|(keyspace, write)| (keyspace, write.split()));
         let writes: Writes = split.map(|(keyspace, (key, value))| (keyspace, key, value)).collect();
@@ -133,7 +137,7 @@ impl MemoryEngine {
             set(Arc::make_mut(&mut state.live[keyspace as usize]), key, value);
         }
         state.journal.push(writes);
-        Ok(())
+        Ok(Vec::new())
     }
 
     pub(super) fn persist(&self) -> Result<(), StorageError> {

@@ -11,13 +11,15 @@
 //! else LZ4) ```
 
 mod appender;
+mod choice;
 mod collection;
+mod copying;
 mod corruption;
 mod encoding;
 mod file;
+mod liveness;
 mod overlap;
 mod packed;
-mod postponing;
 mod remains;
 mod synced;
 
@@ -37,8 +39,9 @@ use quick_cache::sync::Cache;
 use rustix::fs::{Advice, fadvise};
 
 pub(super) use self::appender::{Appender, UnsyncedFiles};
+pub(crate) use self::choice::SupersededBytes;
+pub use self::choice::Tolerance;
 pub use self::collection::CollectionStats;
-pub(crate) use self::collection::Tolerance;
 pub use self::corruption::{CorruptValue, ValueSource};
 pub(crate) use self::corruption::{KnownCorruption, VersionName};
 pub(crate) use self::encoding::looks_random;
@@ -48,7 +51,6 @@ pub(crate) use self::file::ValueFiles;
 pub(crate) use self::packed::MovedAddresses;
 #[cfg(feature = "fuzz")]
 pub use self::packed::fuzz;
-pub(crate) use self::postponing::SupersededBytes;
 pub(crate) use self::remains::{ValueRead, ValueRemains};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;
@@ -100,6 +102,13 @@ pub(crate) struct Pointer {
     pub(crate) crc: u32,
 }
 
+/// The addresses of a value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ValueSpan {
+    pub(crate) address: u64,
+    pub(crate) bytes: u32,
+}
+
 pub(super) struct ValueDir {
     path: PathBuf,
     /// The size at which a file is sealed.
@@ -118,6 +127,8 @@ pub(super) struct ValueDir {
     pub(super) corruption: KnownCorruption,
     /// Whether the start has found files with the same addresses.
     pub(super) has_overlaps: bool,
+    /// Whether the last scan has found a file for each live value. False before the first scan.
+    pub(super) has_all_values: AtomicBool,
     saw_corruption: Arc<AtomicBool>,
 }
 
@@ -130,6 +141,12 @@ pub fn is_large(value: &[u8]) -> bool {
 
 pub(crate) fn has_pointer(record: &[u8]) -> bool {
     record.first().is_some_and(|flags| flags & HAS_POINTER != 0)
+}
+
+impl ValueSpan {
+    fn end(self) -> u64 {
+        self.address + u64::from(self.bytes)
+    }
 }
 
 impl Pointer {
@@ -151,6 +168,10 @@ impl Pointer {
         rest.put_u64(self.address);
         [self.stored_bytes, self.value_bytes, self.crc].into_iter().for_each(|number| rest.put_u32(number));
         bytes
+    }
+
+    pub(crate) fn span(self) -> ValueSpan {
+        ValueSpan { address: self.address, bytes: self.stored_bytes }
     }
 
     /// Whether this value comes right after another, in its file or at the start of the next.
@@ -215,6 +236,7 @@ impl ValueDir {
             retired: Mutex::default(),
             corruption: KnownCorruption::new(limits.corrupt_values_max),
             has_overlaps,
+            has_all_values: AtomicBool::new(false),
             saw_corruption,
         });
         Ok((Arc::clone(&dir), files, Appender::new(dir, end)))

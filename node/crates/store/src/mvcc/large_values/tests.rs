@@ -12,7 +12,7 @@ use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::query::RangeQuery;
 use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
 use crate::storage::tests::Noise;
-use crate::storage::{MEDIUM_BYTES, Storage, StorageLimits, ValueThreshold};
+use crate::storage::{CollectionStats, MEDIUM_BYTES, Storage, StorageLimits, ValueThreshold};
 
 pub(in crate::mvcc) const KEYS: u32 = 200;
 pub(in crate::mvcc) const VALUE_BYTES: usize = 8 << 10;
@@ -106,7 +106,7 @@ impl TestStore {
 
 #[test]
 fn a_lazy_collection_copies_less_under_steady_updates_and_catches_up_after_them() {
-    let copied_bytes = |collect: fn(&Store) -> Result<CollectionStats, StorageError>| {
+    let copied_bytes = |tolerance: Tolerance| {
         let mut test = TestStore::new(true);
         let mut copied_bytes = 0;
         for puts in [KEYS, KEYS, KEYS, KEYS, KEYS, KEYS, 0] {
@@ -119,15 +119,68 @@ fn a_lazy_collection_copies_less_under_steady_updates_and_catches_up_after_them(
             test.writer.compact(earlier).unwrap();
             test.writer.commit(LastApplied::default()).unwrap();
             test.store.compact_physically(earlier, &mut || {}).unwrap();
-            copied_bytes += collect(&test.store).unwrap().copied_bytes;
+            copied_bytes += test.store.free_values(tolerance).unwrap().copied_bytes;
             let live_bytes = u64::from(KEYS + puts) * VALUE_BYTES as u64;
             assert!(test.file_bytes() <= 2 * live_bytes, "{} for {live_bytes}", test.file_bytes());
             assert!(read(&test.store).unwrap() == test.values);
         }
         copied_bytes
     };
-    let (eager, lazy) = (copied_bytes(Store::collect_values), copied_bytes(Store::collect_values_lazily));
+    let (eager, lazy) = (copied_bytes(Tolerance::HALF), copied_bytes(Tolerance::Routine));
     assert!(lazy < eager * 3 / 4, "{lazy} against {eager}");
+}
+
+#[test]
+fn the_ledger_names_exactly_the_values_that_a_scan_finds_dead() {
+    let mut test = TestStore::new(true);
+    let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
+    for round in 0..40 {
+        for _ in 0..random.random_range(2..30) {
+            // One transaction may change a key twice.
+            let mut txn = test.writer.txn();
+            for _ in 0..random.random_range(1..4) {
+                let key = Bytes::from(random.random_range(0..20).to_string());
+                let value = Noise(random.random()).bytes([10, VALUE_BYTES][usize::from(random.random_bool(0.8))]);
+                if random.random_bool(0.2) {
+                    txn.delete_range(&key, b"");
+                    test.values.remove(&key);
+                } else {
+                    txn.put(key.clone(), value.clone(), 0);
+                    test.values.insert(key, value);
+                }
+            }
+            txn.finish();
+        }
+        let to = random.random_range(test.writer.compacted().0.max(0) + 1..=test.writer.revision().0);
+        test.writer.compact(crate::mvcc::revision::Revision(to)).unwrap();
+        test.writer.commit(LastApplied::default()).unwrap();
+        test.store.compact_physically(test.store.compacted(), &mut || {}).unwrap();
+        if round % 3 == 0 {
+            let counted_bytes = test.store.garbage().value_bytes;
+            test.store.measure_garbage().unwrap();
+            assert_eq!(counted_bytes, test.store.garbage().value_bytes, "round {round}");
+        }
+        test.store.free_values(Tolerance::Percent).unwrap();
+        test.store.check_tables(&mut |_| ()).unwrap();
+        assert!(read(&test.store).unwrap() == test.values);
+        if round % 10 == 9 {
+            test = test.reopen(|_| ());
+            test.store.measure_garbage().unwrap();
+        }
+    }
+}
+
+#[test]
+fn values_that_the_ledger_lacks_stay_until_a_scan() {
+    let mut test = TestStore::new(true).reopen(|_| ());
+    (0..KEYS).for_each(|key| test.put(key));
+    test.writer.compact(test.writer.revision()).unwrap();
+    test.writer.commit(LastApplied::default()).unwrap();
+    test.store.compact_physically(test.store.compacted(), &mut || {}).unwrap();
+    let garbage = test.store.garbage();
+    assert!(garbage.value_bytes == 0 && garbage.unscanned.unwrap().bytes > LIVE_BYTES, "{garbage:?}");
+    test.store.measure_garbage().unwrap();
+    assert_eq!(test.store.garbage().value_bytes, LIVE_BYTES);
 }
 
 #[test]

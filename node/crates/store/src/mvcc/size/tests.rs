@@ -94,10 +94,10 @@ fn a_compaction_without_scans_reads_only_what_it_covers_and_estimates_its_garbag
     test.store.compact_physically_with(to, CompactionHash::Skip, &mut || {}).unwrap();
     assert!(test.store.compaction_hashes().iter().all(|hash| hash.hash_revision != to.0));
 
-    let (estimated, unscanned) = (test.store.0.storage.garbage_bytes(), test.store.unscanned_history().unwrap());
+    let (estimated, unscanned) = (test.store.0.storage.garbage_bytes(), test.store.garbage().unscanned.unwrap());
     test.store.collect_values().unwrap();
     let expected = 200 * 900 + 20 * VALUE_BYTES as u64;
     assert!((expected..expected * 9 / 8).contains(&estimated), "{estimated} for {expected}");
-    assert!(unscanned.changes == 220 && unscanned.bytes >= estimated, "{unscanned:?}");
-    assert_eq!(test.store.unscanned_history(), Some(Default::default()));
+    assert!(unscanned.changes == 220 && (200 * 900..200 * 950).contains(&unscanned.bytes), "{unscanned:?}");
+    assert_eq!(test.store.garbage().unscanned, Some(Default::default()));
 }

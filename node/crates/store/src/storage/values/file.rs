@@ -23,7 +23,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::{Buf as _, BufMut as _};
 use kuorum_base::files::is_unreadable;
 use kuorum_base::warn;
+use parking_lot::Mutex;
 
+use super::liveness::Liveness;
 use super::overlap::{self, Candidate};
 use super::{Pointer, synced};
 use crate::storage::error::{StorageError, io_error};
@@ -49,7 +51,9 @@ pub(in crate::storage) struct ValueFile {
     pub(super) bytes: AtomicU64,
     /// `None` for appended values.
     pub(super) copy: Option<CopyIndex>,
-    /// The bytes that a defragmentation would free, as of the last garbage collection.
+    // A lock, since views share the file. Only the thread that compacts or collects takes it.
+    pub(super) liveness: Mutex<Liveness>,
+    /// The bytes that a defragmentation would free, as far as they are known.
     pub(super) garbage_bytes: AtomicU64,
     /// Whether it has lost its name or its index.
     is_corrupt: AtomicBool,
@@ -103,6 +107,7 @@ impl ValueFile {
             start,
             bytes: bytes.into(),
             copy,
+            liveness: Mutex::default(),
             garbage_bytes: 0.into(),
             is_corrupt: false.into(),
             was_cut: false.into(),
@@ -234,7 +239,7 @@ impl ValueFile {
 }
 
 impl Extent {
-    fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> u64 {
         self.address.saturating_add(self.bytes.into())
     }
 }
@@ -392,9 +397,25 @@ impl ValueFiles {
         self.locate(pointer).is_some()
     }
 
+    /// The address after the last file.
+    pub(crate) fn end(&self) -> u64 {
+        self.0.last().map_or(0, |file| file.addresses().end)
+    }
+
+    /// The first address of the first file that an earlier list lacks.
+    pub(in crate::storage) fn first_address_beyond(&self, earlier: &Self) -> Option<u64> {
+        let is_new = |file: &&Arc<ValueFile>| !earlier.0.iter().any(|known| Arc::ptr_eq(known, file));
+        self.0.iter().find(is_new).map(|file| file.start)
+    }
+
     /// The file of a value, and its offset there.
     pub(super) fn locate(&self, pointer: Pointer) -> Option<(&ValueFile, u64)> {
-        let file = &self.0[self.0.partition_point(|file| file.start <= pointer.address).checked_sub(1)?];
+        let file = self.covering(pointer.address)?;
         Some((file, file.offset_of(pointer)?))
+    }
+
+    /// The only file that can have an address.
+    pub(super) fn covering(&self, address: u64) -> Option<&ValueFile> {
+        Some(&self.0[self.0.partition_point(|file| file.start <= address).checked_sub(1)?])
     }
 }

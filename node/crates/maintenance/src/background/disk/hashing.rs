@@ -1,19 +1,14 @@
-//! Decides which scans of the whole store a physical compaction runs.
+//! Decides whether a physical compaction takes the hash that members compare.
 //!
-//! The compaction itself reads only the changes that it covers. Two scans go with it: one for the hash that members
-//! compare, and one that finds the garbage. In a large store, each runs only when enough was compacted to pay for it.
-//! Leaving one out deletes nothing.
+//! The compaction itself reads only the changes that it covers, but the hash takes a scan of the whole store. In a
+//! large store, it is taken only when enough was compacted to pay for that.
 
-use kuorum_store::mvcc::compaction::{CompactionHash, UnscannedHistory};
+use kuorum_store::mvcc::compaction::CompactionHash;
 
-/// A store with up to this many versions is scanned at each compaction. That takes about 0.1 s.
-const SMALL_STORE_VERSIONS_MAX: u64 = 50_000;
-/// Beyond this many versions a scan takes seconds. If it would free little, no client waits for it.
-const MEDIUM_STORE_VERSIONS_MAX: u64 = 1_000_000;
+use super::rule::SMALL_STORE_VERSIONS_MAX;
+
 /// A scan may read this many versions for each change that was compacted.
 const VERSIONS_PER_CHANGE_MAX: u64 = 8;
-/// A scan is due when the garbage that none has seen may be the store's size divided by this.
-const UNSCANNED_DIVISOR: u64 = 16;
 /// Members hash the same compaction at least once in about this many revisions for each version of the store.
 const REVISIONS_PER_VERSION: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
@@ -35,27 +30,6 @@ pub(super) struct HashFacts {
     pub(super) is_first_of_hour: bool,
     /// Whether an earlier compaction in this minute has a hash. By default the leader compares one a minute.
     pub(super) has_hash_of_minute: bool,
-}
-
-/// The facts after a compaction.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct CollectionFacts {
-    pub(super) versions: u64,
-    pub(super) allocated_bytes: u64,
-    /// `None` if it is unknown.
-    pub(super) unscanned: Option<UnscannedHistory>,
-    /// Whether the store nears its quota or fills its disk.
-    pub(super) is_short_of_space: bool,
-}
-
-/// When the garbage collection of a compaction runs.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Collection {
-    /// Before a client that waits for the compaction is answered.
-    BeforeReply,
-    AfterReply,
-    /// With a later compaction.
-    Later,
 }
 
 /// Takes the times of the last compaction, or of the start, and of this one. The hours are those of the wall clock, so
@@ -80,61 +54,13 @@ pub(super) fn compaction_hash(facts: HashFacts) -> CompactionHash {
     if is_small || (facts.has_peers && is_due) { CompactionHash::Record } else { CompactionHash::Skip }
 }
 
-pub(super) fn collection(facts: CollectionFacts) -> Collection {
-    let Some(unscanned) = facts.unscanned else { return Collection::BeforeReply };
-    let bytes_max = facts.allocated_bytes / UNSCANNED_DIVISOR;
-    let frees_much = unscanned.value_file_bytes >= bytes_max;
-    let measures_much = unscanned.bytes >= bytes_max || is_paid_for(facts.versions, unscanned.changes);
-    if facts.versions <= SMALL_STORE_VERSIONS_MAX || facts.is_short_of_space || frees_much {
-        Collection::BeforeReply
-    } else if !measures_much {
-        Collection::Later
-    } else if facts.versions <= MEDIUM_STORE_VERSIONS_MAX {
-        Collection::BeforeReply
-    } else {
-        Collection::AfterReply
-    }
-}
-
 fn is_paid_for(versions: u64, changes: u64) -> bool {
     versions <= changes.saturating_mul(VERSIONS_PER_CHANGE_MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use rand::prelude::*;
-
     use super::*;
-
-    #[test]
-    fn scans_cost_a_bounded_multiple_of_what_was_compacted_and_leave_little_garbage() {
-        let mut random = StdRng::seed_from_u64(kuorum_base::seed::one(1));
-        for _ in 0..200 {
-            let versions = 60_000 << random.random_range(0..10);
-            let (version_bytes, has_value_files) = [(100, false), (15_000, true)][random.random_range(0..2)];
-            let (allocated_bytes, changes_max) = (versions * version_bytes, random.random_range(2..200_000));
-            let (mut unscanned, mut compacted, mut scanned) = (UnscannedHistory::default(), 0, 0);
-            for _ in 0..500 {
-                let changes = random.random_range(1..changes_max);
-                compacted += changes;
-                unscanned.changes += changes;
-                unscanned.bytes += changes * version_bytes;
-                unscanned.value_file_bytes += if has_value_files { changes * version_bytes } else { 0 };
-                let facts =
-                    CollectionFacts { versions, allocated_bytes, unscanned: Some(unscanned), is_short_of_space: false };
-                let short = CollectionFacts { is_short_of_space: true, ..facts };
-                let unknown = CollectionFacts { unscanned: None, ..facts };
-                assert_eq!([short, unknown].map(collection), [Collection::BeforeReply; 2]);
-                let is_answered_early = collection(facts) != Collection::BeforeReply;
-                assert!(!is_answered_early || unscanned.value_file_bytes <= allocated_bytes / 16, "{facts:?}");
-                if collection(facts) != Collection::Later {
-                    (unscanned, scanned) = (UnscannedHistory::default(), scanned + versions);
-                }
-                assert!(unscanned.bytes <= allocated_bytes / 16, "{facts:?}");
-                assert!(scanned <= 17 * compacted, "{facts:?}");
-            }
-        }
-    }
 
     #[test]
     fn members_that_started_at_different_times_choose_the_same_compaction_each_hour() {

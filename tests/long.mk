@@ -63,6 +63,20 @@ blackbox-full: oracle ## the tests of the binary, with many more kills and fault
 power-cuts: oracle ## cut the power before every sync of every kind of start
 	$(MAKE) long-test TESTS=start::power_cut:: KUORUM_POWER_CUTS=1000 JOBS=3 TEST_TIMEOUT_MINUTES=120
 
+# The model checker, on disks that tear unflushed writes: ten minutes. Needs root. Says what else it needs.
+# Longer, and on the other file system: make churn CHURN='--seconds 1800 --power xfs'
+CHURN ?=
+CHURN_PYTHON := $(TARGET)/tools/churn
+
+churn: suite-binary $(CHURN_PYTHON)/requirements.txt ## check a model under power cuts and full disks: CHURN='--power xfs'
+	KUORUM_BIN=$(KUORUM_BIN) $(CHURN_PYTHON)/bin/python -B tests/tools/churn/main.py $(CHURN)
+
+# The copy of the requirements marks a complete installation.
+$(CHURN_PYTHON)/requirements.txt: tests/tools/churn/requirements.txt
+	python3 -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --requirement $<
+	cp $< $@
+
 # Three members under one attack after the other, beside clients that must not notice: thirty minutes.
 # Shorter: make soak SOAK='--minutes 5'
 SOAK ?=
@@ -230,4 +244,4 @@ client-libraries: suite-binary oracle ## the test suites of client libraries
 
 .PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full power-cuts soak upgrade-test compat deployment-test takeover-test webdav-test
 .PHONY: azure-test bench latency-test bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
-.PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd
+.PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd churn

@@ -95,7 +95,7 @@ async fn a_corrupt_value_becomes_a_deletion_and_the_wal_is_replayed() {
     member.client().kv.txn(pb::TxnRequest { compare: vec![compare], success: Vec::new(), failure }).await.unwrap();
 
     member.kill();
-    // A lone member flushes after such a compare. This is the store of a crash just before that.
+    // The store of a crash before any later flush.
     fs::remove_dir_all(&store).and_then(|()| fs::rename(unflushed, &store)).unwrap();
     flip(&store, &outdated[100..132]);
     flip(&store, &lost[100..132]);

@@ -497,6 +497,7 @@ async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
     client = crash_and_flip(&mut cluster, &places[1]).await;
     assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
     assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
+    assert!(cluster.members[0].data_dir().join("member/store/spare-values").exists());
     assert!(compare(&mut client, value_is(0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
     assert!(!compare(&mut client, value_is(0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
     // With a whole sector gone, what is left of the value proves nothing.

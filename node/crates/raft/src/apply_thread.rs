@@ -18,7 +18,7 @@ use kuorum_state::apply::{Applier, CompactionQueue, EntryOrigin, ProposalResult,
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchFeed;
-use kuorum_store::mvcc::{LastApplied, Store, StoreWriter};
+use kuorum_store::mvcc::{LastApplied, ReplayNeeds, Store, StoreWriter};
 use kuorum_store::storage::StorageError;
 use kuorum_wal::{Index, LogEntry};
 use parking_lot::Mutex;
@@ -69,8 +69,9 @@ pub trait CorruptionHandler: Send {
     /// Reports that this entry is committed. If it was refused, the store must be durable on return.
     fn finish(&mut self, index: Index);
 
-    /// Reports a committed batch whose replay would need a large value, before it is acknowledged.
-    fn protect_replay(&mut self);
+    /// Reports a committed batch whose replay would need values of value files, before it is acknowledged. The batch
+    /// ends at `index`.
+    fn protect_replay(&mut self, needs: ReplayNeeds, index: Index);
 
     /// Reports the error that ends the process.
     fn fail(&mut self, error: &StorageError);
@@ -314,6 +315,7 @@ impl ApplyLoop {
         self.parts.tap.sync(&tapped);
         // Before the commit, or a measurement in between would count this batch twice.
         self.parts.sizes.add_counted_bytes(bytes);
+        let needs = self.parts.applier.take_replay_needs();
         let committed = self.parts.applier.commit(self.parts.applied);
         let committed = committed.unwrap_or_else(|error| self.exit_on(&error));
         if bytes >= MEASURED_BYTES_MIN {
@@ -321,7 +323,7 @@ impl ApplyLoop {
         }
         // A failed attempt has nothing to protect, and a flush would meet the same read error.
         if entries > 0 {
-            self.finish_unreadable();
+            self.finish_unreadable(needs);
         }
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
@@ -373,13 +375,13 @@ impl ApplyLoop {
     }
 
     /// Notifies the handler of a committed batch that had the unreadable entry, or one that might become so.
-    fn finish_unreadable(&mut self) {
-        if self.parts.applier.take_needed_large_value()
+    fn finish_unreadable(&mut self, needs: ReplayNeeds) {
+        let applied = self.parts.applied.index;
+        if !needs.is_empty()
             && let Some(handler) = &mut self.parts.corruption
         {
-            handler.protect_replay();
+            handler.protect_replay(needs, applied);
         }
-        let applied = self.parts.applied.index;
         if let Some(unreadable) = self.unreadable.take_if(|unreadable| unreadable.index <= applied)
             && let Some(handler) = &mut self.parts.corruption
         {

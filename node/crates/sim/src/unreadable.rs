@@ -9,6 +9,7 @@ use kuorum_raft::apply_thread::{CorruptionHandler, Resolution};
 use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_state::apply;
 use kuorum_store::mvcc::CurrentStore;
+use kuorum_store::mvcc::ReplayNeeds;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 use parking_lot::Mutex;
@@ -69,7 +70,7 @@ impl CorruptionHandler for GateHandler {
     }
 
     // No value is large here.
-    fn protect_replay(&mut self) {}
+    fn protect_replay(&mut self, _: ReplayNeeds, _: Index) {}
 
     // The apply thread ends the process next, which fails the run.
     fn fail(&mut self, _: &StorageError) {}

@@ -31,7 +31,7 @@ use kuorum_proto::kuorum::v1::{LevelCommand, TimelineMark};
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
 use kuorum_store::mvcc::query::BadRevision;
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{CommittedBatch, LastApplied, Store, StoreWriter};
+use kuorum_store::mvcc::{CommittedBatch, LastApplied, ReplayNeeds, Store, StoreWriter};
 use kuorum_store::storage::{StorageError, ValueThreshold};
 use kuorum_wal::{EntryKind, Index, LogEntry};
 
@@ -144,8 +144,8 @@ pub struct Applier {
     /// The name of that entry's command, until it is taken. `None` if it has none.
     command: Option<&'static str>,
     is_repeatable: bool,
-    /// Whether a replay of the open batch would need a value from a value file.
-    has_needed_large_value: bool,
+    /// The values in value files on which the open batch depends. Only a member without peers collects them.
+    replay_needs: ReplayNeeds,
     /// `None` until [`Applier::sample`] has read it.
     fingerprint: Option<LogFingerprint>,
 }
@@ -175,7 +175,7 @@ impl Applier {
             applied: LastApplied::default(),
             command: None,
             is_repeatable: false,
-            has_needed_large_value: false,
+            replay_needs: ReplayNeeds::default(),
             fingerprint: None,
         }
     }
@@ -235,12 +235,13 @@ impl Applier {
         self.auth_state.writer.begin_commit();
         let committed = self.writer.commit(applied)?;
         self.auth_state.writer.end_commit();
+        self.replay_needs = ReplayNeeds::default();
         self.writer.set_value_threshold(self.value_threshold());
         Ok(committed)
     }
 
-    /// A lone member keeps medium values in its tables. It has no peer that could repair one in a value file, so each
-    /// request that compares such a value would wait for a flush.
+    /// A lone member keeps medium values in its tables. It has no peer that could repair one in a value file, so a
+    /// request that compares such a value could cost a second sync.
     fn value_threshold(&self) -> ValueThreshold {
         let is_allowed = self.level().require(Feature::MediumValues).is_ok();
         if is_allowed && self.members.count() > 1 { ValueThreshold::Medium } else { ValueThreshold::Large }
@@ -350,10 +351,9 @@ impl Applier {
         self.is_repeatable
     }
 
-    /// Whether an entry since the last call has kept a large value, or compared one. Its replay would need the value
-    /// again.
-    pub fn take_needed_large_value(&mut self) -> bool {
-        std::mem::take(&mut self.has_needed_large_value)
+    /// Takes the values that a replay of the open batch would need. The commit forgets them.
+    pub fn take_replay_needs(&mut self) -> ReplayNeeds {
+        std::mem::take(&mut self.replay_needs)
     }
 
     /// Refuses an entry whose data no member can read. A replay might decide otherwise, so the batch must end here, and
@@ -421,8 +421,8 @@ impl Applier {
                 }
                 metrics::get().mvcc.txns.increment(1);
                 let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
-                self.has_needed_large_value |= txn::may_need_large_value(&txn, &request);
-                let response = txn::execute(&mut txn, &self.leases, request, &mut reads)?;
+                let needs = (self.members.count() == 1).then_some(&mut self.replay_needs);
+                let response = txn::execute(&mut txn, &self.leases, request, &mut reads, needs)?;
                 let reply = reads.finish(&mut txn, Reply::Txn(response));
                 txn.finish();
                 Ok(reply)
@@ -559,8 +559,8 @@ impl Applier {
         let mut txn = self.writer.txn().with_buffer_bytes(entry_bytes);
         txn::check_put(&txn, &self.leases, &request)?;
         txn::check_put_limits(&txn, &request)?;
-        txn::read_kept_value(&txn, &mut request)?;
-        self.has_needed_large_value |= txn::keeps_large_value(&txn, &request);
+        let needs = (request.ignore_value && self.members.count() == 1).then_some(&mut self.replay_needs);
+        txn::read_kept_value(&txn, &mut request, needs)?;
         let response = txn::put(&mut txn, &self.leases, request, &mut reads)?;
         let reply = reads.finish(&mut txn, Reply::Put(response));
         txn.finish();

@@ -62,7 +62,8 @@ pub use self::remains::FileCorruption;
 #[cfg(feature = "fuzz")]
 pub use self::values::fuzz;
 pub use self::values::{
-    CollectionStats, CorruptValue, LARGE_BYTES, MEDIUM_BYTES, Tolerance, ValueSource, ValueThreshold, is_large,
+    CollectionStats, CorruptValue, LARGE_BYTES, MEDIUM_BYTES, Tolerance, ValueSource, ValueThreshold,
+    differs_in_checksum, is_large,
 };
 use self::values::{
     KnownCorruption, Layout, MovedAddresses, Pointer, SupersededBytes, ValueFiles, ValueReader, ValueSpan, VersionName,
@@ -243,6 +244,12 @@ impl Storage {
     /// A record of `sys` as of the last flush. A crash keeps it, and all that was committed with it.
     pub(crate) fn get_durable(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.fjall().map_or(Ok(None), |engine| engine.trees.get(Keyspace::Sys, key, &engine.sources().trees))
+    }
+
+    /// A record of `sys` as of the last flush that has begun. All later commits become durable together.
+    pub(crate) fn get_before_active_buffer(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let Some(engine) = self.fjall() else { return Ok(None) };
+        FjallView { commit: 0, ..engine.view() }.get(Keyspace::Sys, key)
     }
 
     /// Makes every commit so far durable. After `NoSpace` the store goes on. Any other error is fatal.

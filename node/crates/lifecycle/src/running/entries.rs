@@ -16,6 +16,7 @@ use kuorum_raft::consensus::event::RaftEvent;
 use kuorum_state::apply;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::ReplayNeeds;
 use kuorum_store::storage::StorageError;
 use kuorum_wal::Index;
 use tokio::time::timeout;
@@ -216,13 +217,10 @@ impl CorruptionHandler for UnreadableEntries {
         self.node.condition.set_blocked(None);
     }
 
-    /// Flushes the store of a lone member, so that a restart does not replay the write that was just applied. The
-    /// replay would have to refuse that acknowledged write if the old value were corrupt by then.
-    fn protect_replay(&mut self) {
-        if !self.node.others().is_empty() {
-            return;
-        }
-        match self.node.handles.store.get().persist() {
+    /// Saves the old values that the writes of a lone member have needed. A replay would have to refuse those
+    /// acknowledged writes if the values were corrupt by then.
+    fn protect_replay(&mut self, needs: ReplayNeeds, index: Index) {
+        match self.node.handles.store.get().protect_replay(needs, index) {
             Ok(()) => {}
             Err(error @ StorageError::NoSpace { .. }) => {
                 warn!(

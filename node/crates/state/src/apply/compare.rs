@@ -9,11 +9,11 @@ use std::ops::ControlFlow;
 
 use kuorum_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kuorum_proto::etcdserverpb::{Compare, RequestOp, TxnRequest, request_op};
-use kuorum_store::mvcc::WriteTxn;
 use kuorum_store::mvcc::key_index::FieldBounds;
 use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::sink::{KeyValueRef, RangeSink};
-use kuorum_store::storage::StorageError;
+use kuorum_store::mvcc::{ReplayNeeds, WriteTxn};
+use kuorum_store::storage::{MEDIUM_BYTES, StorageError, differs_in_checksum};
 
 use crate::apply::ApplyError;
 use crate::refusal::Refusal;
@@ -65,11 +65,17 @@ pub(super) fn has_range_compare(request: &TxnRequest) -> bool {
         || operations.any(has_nested)
 }
 
-/// Evaluates a compare. A range compare holds when it holds for every key in the range.
-pub(super) fn holds(txn: &WriteTxn<'_>, compare: &Compare, budget: &mut CompareBudget) -> Result<bool, ApplyError> {
+/// Evaluates a compare. A range compare holds when it holds for every key in the range. `needs` gets the values
+/// without which a replay could not decide it.
+pub(super) fn holds(
+    txn: &WriteTxn<'_>,
+    compare: &Compare,
+    budget: &mut CompareBudget,
+    needs: Option<&mut ReplayNeeds>,
+) -> Result<bool, ApplyError> {
     let keys = KeyRange::from_wire(&compare.key, &compare.range_end);
     if compare.target() == CompareTarget::Value {
-        return holds_for_each(txn, keys, compare, budget);
+        return holds_for_each(txn, compare, budget, needs);
     }
     let state = match keys {
         KeyRange::One(key) => txn.state(key).map(FieldBounds::from),
@@ -84,15 +90,16 @@ pub(super) fn holds(txn: &WriteTxn<'_>, compare: &Compare, budget: &mut CompareB
         return Ok(false);
     }
     // The extremes decide every compare but NOT_EQUAL with an operand between them.
-    if min == max { Ok(true) } else { holds_for_each(txn, keys, compare, budget) }
+    if min == max { Ok(true) } else { holds_for_each(txn, compare, budget, None) }
 }
 
 fn holds_for_each(
     txn: &WriteTxn<'_>,
-    keys: KeyRange<'_>,
     compare: &Compare,
     budget: &mut CompareBudget,
+    mut needs: Option<&mut ReplayNeeds>,
 ) -> Result<bool, ApplyError> {
+    let keys = KeyRange::from_wire(&compare.key, &compare.range_end);
     let mut scan = CompareScan::new(compare);
     let (mut rest, mut after) = (keys, Vec::new());
     loop {
@@ -101,6 +108,11 @@ fn holds_for_each(
             charged = budget.charge_key();
             if scan.by_value && charged.is_ok() {
                 charged = budget.charge_value(kv.value.len());
+            }
+            if let Some(needs) = &mut needs
+                && depends_on_value(compare, kv.value)
+            {
+                needs.add(txn, kv.key, kv.value);
             }
             let flow = scan.push(kv);
             if charged.is_ok() { flow } else { ControlFlow::Break(()) }
@@ -115,11 +127,12 @@ fn holds_for_each(
         let pair_bytes = txn.usage_of(&[KeyRange::One(&corrupt.key)]).bytes;
         budget.charge_key()?;
         budget.charge_value(usize::try_from(pair_bytes).expect("it was in memory once") - corrupt.key.len())?;
-        let is_equal = match &compare.target_union {
-            Some(TargetUnion::Value(value)) => corrupt.is_equal(value),
-            Some(_) | None => Some(false),
+        let Some(is_equal) = corrupt.is_equal(operand(compare)) else {
+            return Err(StorageError::CorruptValue(corrupt).into());
         };
-        let Some(is_equal) = is_equal else { return Err(StorageError::CorruptValue(corrupt).into()) };
+        if is_equal && let Some(needs) = &mut needs {
+            needs.add(txn, &corrupt.key, operand(compare));
+        }
         if !is_met(compare, if is_equal { Ordering::Equal } else { Ordering::Greater }) {
             return Ok(false);
         }
@@ -131,6 +144,19 @@ fn holds_for_each(
             KeyRange::Span(_, end) => KeyRange::Span(&after, end),
             KeyRange::From(_) => KeyRange::From(&after),
         };
+    }
+}
+
+/// Whether a member that has lost this value could not decide the compare by the value's length and checksum.
+fn depends_on_value(compare: &Compare, value: &[u8]) -> bool {
+    value.len() >= MEDIUM_BYTES && (needs_whole_value(compare) || !differs_in_checksum(value, operand(compare)))
+}
+
+/// The operand of a compare of values. One of another kind counts as empty.
+fn operand(compare: &Compare) -> &[u8] {
+    match &compare.target_union {
+        Some(TargetUnion::Value(value)) => value,
+        Some(_) | None => &[],
     }
 }
 
@@ -256,7 +282,7 @@ mod tests {
     fn a_compare_over_a_range_holds_when_it_does_for_every_key() {
         let (_dir, mut writer) = filled(&"v".into());
         let txn = writer.txn();
-        let holds = |compare: &Compare| super::holds(&txn, compare, &mut CompareBudget::new()).unwrap();
+        let holds = |compare: &Compare| super::holds(&txn, compare, &mut CompareBudget::new(), None).unwrap();
         assert!(holds(&modified("k", "l", CompareResult::Less, 1_002)));
         assert!(!holds(&modified("k", "l", CompareResult::Less, 1_001)));
         assert!(holds(&modified("k500", "k502", CompareResult::Greater, 501)));
@@ -280,7 +306,7 @@ mod tests {
     /// How many compares one transaction may make, if that is bounded.
     fn compares_allowed(txn: &WriteTxn<'_>, compare: &Compare) -> Option<usize> {
         let mut budget = CompareBudget::new();
-        (0..=KEYS_MAX / KEYS + 1).find(|_| match super::holds(txn, compare, &mut budget) {
+        (0..=KEYS_MAX / KEYS + 1).find(|_| match super::holds(txn, compare, &mut budget, None) {
             Ok(_) => false,
             Err(ApplyError::Refused(Refusal::Invalid(_))) => true,
             Err(other) => panic!("{other:?}"),

@@ -8,7 +8,6 @@ use std::ops::ControlFlow;
 use std::slice::Iter;
 
 use kuorum_base::metrics;
-use kuorum_proto::etcdserverpb::compare::CompareTarget;
 use kuorum_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut, RequestRange, RequestTxn};
 use kuorum_proto::etcdserverpb::response_op::Response::{
     self, ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn,
@@ -21,7 +20,7 @@ use kuorum_store::mvcc::key_range::KeyRange;
 use kuorum_store::mvcc::limits::WriteSet;
 use kuorum_store::mvcc::query::{self, PreviousVersion, RangeQuery, RangeResult};
 use kuorum_store::mvcc::revision::Revision;
-use kuorum_store::mvcc::{ReadBudget, ReadError, Store, WriteTxn};
+use kuorum_store::mvcc::{ReadBudget, ReadError, ReplayNeeds, Store, WriteTxn};
 use kuorum_store::storage::StorageError;
 
 use crate::admission::validation;
@@ -42,9 +41,10 @@ pub(super) fn execute(
     leases: &Leases,
     mut request: TxnRequest,
     reads: &mut ResponseReads,
+    mut needs: Option<&mut ReplayNeeds>,
 ) -> Result<TxnResponse, ApplyError> {
     let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
-    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), &request, &mut path)
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget, needs.as_deref_mut()), &request, &mut path)
         .map_err(ApplyError::before_changes)?;
     check(txn, leases, &request, &mut path.iter(), &mut budget)?;
     if txn.has_limits() {
@@ -53,16 +53,21 @@ pub(super) fn execute(
         write_set.drop_deleted_puts();
         txn.check_limits(&write_set).map_err(Refusal::OverLimit)?;
     }
-    read_kept_values(txn, &mut request, &mut path.iter())?;
+    read_kept_values(txn, &mut request, &mut path.iter(), needs)?;
     run(txn, leases, request, &mut path.iter(), reads)
 }
 
-fn read_kept_values(txn: &WriteTxn<'_>, request: &mut TxnRequest, path: &mut Iter<'_, bool>) -> Result<(), ApplyError> {
+fn read_kept_values(
+    txn: &WriteTxn<'_>,
+    request: &mut TxnRequest,
+    path: &mut Iter<'_, bool>,
+    mut needs: Option<&mut ReplayNeeds>,
+) -> Result<(), ApplyError> {
     let operations = if next_outcome(path) { &mut request.success } else { &mut request.failure };
     for operation in operations {
         match &mut operation.request {
-            Some(RequestPut(put)) => read_kept_value(txn, put)?,
-            Some(RequestTxn(nested)) => read_kept_values(txn, nested, path)?,
+            Some(RequestPut(put)) => read_kept_value(txn, put, needs.as_deref_mut())?,
+            Some(RequestTxn(nested)) => read_kept_values(txn, nested, path, needs.as_deref_mut())?,
             Some(RequestRange(_) | RequestDeleteRange(_)) | None => {}
         }
     }
@@ -70,36 +75,25 @@ fn read_kept_values(txn: &WriteTxn<'_>, request: &mut TxnRequest, path: &mut Ite
 }
 
 /// Reads the value that a put with `ignore_value` keeps into the put. So a read that fails does so before any change.
-pub(super) fn read_kept_value(txn: &WriteTxn<'_>, request: &mut PutRequest) -> Result<(), ApplyError> {
+pub(super) fn read_kept_value(
+    txn: &WriteTxn<'_>,
+    request: &mut PutRequest,
+    needs: Option<&mut ReplayNeeds>,
+) -> Result<(), ApplyError> {
     if request.ignore_value {
         let kept = txn.get(&request.key).map_err(|error| ApplyError::from(error).before_changes())?;
         request.value = kept.ok_or(Refusal::KeyNotFound)?.value;
+        if let Some(needs) = needs {
+            needs.add(txn, &request.key, &request.value);
+        }
     }
     Ok(())
-}
-
-/// Whether a transaction compares or keeps a value that may be in a value file, in any branch.
-pub(super) fn may_need_large_value(txn: &WriteTxn<'_>, request: &TxnRequest) -> bool {
-    let compares = |compare: &Compare| {
-        compare.target() == CompareTarget::Value
-            && (!compare.range_end.is_empty() || txn.may_be_in_value_file(&compare.key))
-    };
-    let keeps = |operation: &RequestOp| match &operation.request {
-        Some(RequestPut(put)) => keeps_large_value(txn, put),
-        Some(RequestTxn(nested)) => may_need_large_value(txn, nested),
-        Some(RequestRange(_) | RequestDeleteRange(_)) | None => false,
-    };
-    request.compare.iter().any(compares) || request.success.iter().chain(&request.failure).any(keeps)
-}
-
-pub(super) fn keeps_large_value(txn: &WriteTxn<'_>, request: &PutRequest) -> bool {
-    request.ignore_value && txn.may_be_in_value_file(&request.key)
 }
 
 /// Whether a transaction would change a key, if it is not refused.
 pub(super) fn would_write(txn: &WriteTxn<'_>, request: &TxnRequest) -> Result<bool, ApplyError> {
     let (mut path, mut budget) = (BranchPath::new(), CompareBudget::new());
-    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget), request, &mut path)?;
+    compare_all(&mut |compare| compare::holds(txn, compare, &mut budget, None), request, &mut path)?;
     Ok(branches_write(txn, request, &mut path.iter())?)
 }
 

@@ -102,6 +102,8 @@ impl Store {
         }
         // The compacted revision must be durable before any record below it is removed.
         self.persist()?;
+        // They may be copies of values that this compaction removes.
+        self.release_spares()?;
         let hashed = (hash == CompactionHash::Record)
             .then(|| hash::hash(&self.0, before.revision, to, hash::HashPurpose::Compaction));
         let hash = match hashed.transpose() {

@@ -101,7 +101,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Whether the current value of a key may be in a value file.
-    pub fn may_be_in_value_file(&self, key: &[u8]) -> bool {
+    pub(super) fn may_be_in_value_file(&self, key: &[u8]) -> bool {
         let Some(state) = self.state(key) else { return false };
         let storage = &self.writer.store.0.storage;
         let record_bytes = state.record_bytes as usize;

@@ -21,6 +21,7 @@ mod liveness;
 mod overlap;
 mod packed;
 mod remains;
+mod spares;
 mod synced;
 
 use std::fs::{self, File};
@@ -42,7 +43,7 @@ pub(super) use self::appender::{Appender, UnsyncedFiles};
 pub(crate) use self::choice::SupersededBytes;
 pub use self::choice::Tolerance;
 pub use self::collection::CollectionStats;
-pub use self::corruption::{CorruptValue, ValueSource};
+pub use self::corruption::{CorruptValue, ValueSource, differs_in_checksum};
 pub(crate) use self::corruption::{KnownCorruption, VersionName};
 pub(crate) use self::encoding::looks_random;
 use self::file::LoadedFiles;
@@ -52,6 +53,7 @@ pub(crate) use self::packed::MovedAddresses;
 #[cfg(feature = "fuzz")]
 pub use self::packed::fuzz;
 pub(crate) use self::remains::{ValueRead, ValueRemains};
+pub(crate) use self::spares::{SPARE_BYTES_MAX, SpareValue, SpareValues};
 use super::error::{StorageError, corrupt_file, io_error, retry_read};
 use super::limits::StorageLimits;
 use super::sync_dir;
@@ -234,7 +236,7 @@ impl ValueDir {
             // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
             generation: AtomicU64::new(generation.max(clock::unix_ms())),
             retired: Mutex::default(),
-            corruption: KnownCorruption::new(limits.corrupt_values_max),
+            corruption: KnownCorruption::new(limits.corrupt_values_max, SpareValues::of(store)),
             has_overlaps,
             has_all_values: AtomicBool::new(false),
             saw_corruption,

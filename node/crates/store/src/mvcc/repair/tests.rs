@@ -76,6 +76,28 @@ fn an_equal_checksum_alone_does_not_make_a_value_equal() {
 }
 
 #[test]
+fn only_a_value_that_a_replay_would_not_write_gets_a_spare_copy_which_then_repairs_it() {
+    let mut test = TestStore::new(true);
+    let spares = test.dir.path().join("store/spare-values");
+    test.store.persist().unwrap();
+    test.put(8);
+    let mut depend_on = |key: &[u8]| {
+        let mut needs = crate::mvcc::ReplayNeeds::default();
+        needs.add(&test.writer.txn(), key, &test.values[key]);
+        test.store.protect_replay(needs, kuorum_base::position::Index::new(1)).unwrap();
+        assert!(test.store.buffer_bytes() > 0, "the store was flushed");
+        spares.exists()
+    };
+    assert_eq!([depend_on(b"8"), depend_on(b"7")], [false, true]);
+
+    let value = test.values[&b"7"[..]].clone();
+    let test = test.reopen(|dir| flip(dir, &value));
+    assert_eq!(get(&test.store, &"7".into()).unwrap(), value);
+    assert_eq!(test.store.repair_values(&mut || ()).unwrap().len(), 1);
+    test.store.check_tables(&mut |_| ()).unwrap();
+}
+
+#[test]
 fn a_new_copy_does_not_take_the_name_of_a_lost_one() {
     let copies = |dir: &Path| {
         files(dir).into_iter().map(|(path, _)| path).filter(|path| path.to_string_lossy().contains("copy-"))

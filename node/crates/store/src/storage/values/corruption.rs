@@ -1,4 +1,4 @@
-//! The corrupt values that reads and scrubs have met, and the source of good copies.
+//! The corrupt values that reads and scrubs have met, and the sources of good copies.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::Pointer;
+use super::{Pointer, SpareValues};
 use crate::storage::StorageError;
 
 /// The most bytes of a key in a message.
@@ -51,6 +51,8 @@ pub(crate) struct KnownCorruption {
     values_max: usize,
     has_overflowed: AtomicBool,
     source: RwLock<Option<ValueSource>>,
+    /// `None` for an engine without value files.
+    spares: Option<SpareValues>,
 }
 
 impl CorruptValue {
@@ -83,6 +85,11 @@ impl CorruptValue {
     }
 }
 
+/// Whether the pointer of one value would show that it is not the other one.
+pub fn differs_in_checksum(one: &[u8], other: &[u8]) -> bool {
+    one != other && (one.len() != other.len() || crc32c::crc32c(one) != crc32c::crc32c(other))
+}
+
 impl fmt::Display for CorruptValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (shown, rest) = self.key.split_at(self.key.len().min(SHOWN_KEY_BYTES_MAX));
@@ -92,8 +99,12 @@ impl fmt::Display for CorruptValue {
 }
 
 impl KnownCorruption {
-    pub(super) fn new(values_max: usize) -> Self {
-        Self { values_max, ..Self::default() }
+    pub(super) fn new(values_max: usize, spares: SpareValues) -> Self {
+        Self { values_max, spares: Some(spares), ..Self::default() }
+    }
+
+    pub(crate) fn spares(&self) -> Option<&SpareValues> {
+        self.spares.as_ref()
     }
 
     /// Returns whether the corruption is new, and was remembered.
@@ -140,18 +151,21 @@ impl KnownCorruption {
         self.source.read().clone()
     }
 
-    /// A verified copy from the source.
+    /// A verified copy from the spare ones or the source.
     pub(crate) fn fetch(&self, corrupt: &CorruptValue) -> Option<Bytes> {
         self.fetch_all(std::slice::from_ref(corrupt)).remove(0)
     }
 
-    /// A verified copy of each value that the source has.
+    /// A verified copy of each value that has a spare one, or that the source has.
     pub(crate) fn fetch_all(&self, corrupt: &[CorruptValue]) -> Vec<Option<Bytes>> {
-        let Some(source) = self.source() else { return vec![None; corrupt.len()] };
-        let mut copies = source(corrupt);
-        assert_eq!(copies.len(), corrupt.len(), "the source has one result for each value");
-        for (copy, corrupt) in copies.iter_mut().zip(corrupt) {
-            copy.take_if(|copy| !corrupt.matches(copy));
+        let mut copies = self.spares().map_or_else(|| vec![None; corrupt.len()], |spares| spares.find(corrupt));
+        let Some(source) = self.source().filter(|_| copies.contains(&None)) else { return copies };
+        let fetched = source(corrupt);
+        assert_eq!(fetched.len(), corrupt.len(), "the source has one result for each value");
+        for ((copy, fetched), corrupt) in copies.iter_mut().zip(fetched).zip(corrupt) {
+            if copy.is_none() {
+                *copy = fetched.filter(|fetched| corrupt.matches(fetched));
+            }
         }
         copies
     }

@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use kuorum_base::files;
 
-use super::{CorruptValue, Pointer, VALUES_DIR, ValueFile, VersionName};
+use super::{CorruptValue, Pointer, SpareValues, VALUES_DIR, ValueFile, VersionName};
 use crate::storage::error::{StorageError, corrupt_file, io_error};
 
 pub(crate) struct ValueRemains {
     dir: PathBuf,
     files: Vec<ValueFile>,
+    spares: SpareValues,
     /// The position in `files` and the offset of each value that was found without an index.
     found: BTreeMap<Pointer, (usize, u64)>,
     /// Whether the disk fails reads of a copy, whose index may name any value.
@@ -50,7 +51,7 @@ impl ValueRemains {
                 Ok(_) => file.load_again().into_iter().for_each(|again| *file = again),
             }
         }
-        Ok(Self { dir, files, found: BTreeMap::new(), has_unreadable_copy })
+        Ok(Self { dir, files, spares: SpareValues::of(store), found: BTreeMap::new(), has_unreadable_copy })
     }
 
     /// Whether a value can only be in a copy whose index is corrupt.
@@ -97,6 +98,11 @@ impl ValueRemains {
                 }
                 Err(error) => return Err(io_error(&file.path)(error)),
             };
+        }
+        if let ValueRead::Corrupt(corrupt) | ValueRead::Unreadable(corrupt) = &read
+            && let Some(spare) = self.spares.find(std::slice::from_ref(corrupt)).remove(0)
+        {
+            return Ok(ValueRead::Intact(spare.into()));
         }
         Ok(read)
     }

@@ -30,6 +30,8 @@ use super::new_runtime;
 
 /// How soon a login is saved.
 const POLL: Duration = Duration::from_millis(100);
+/// The same for the first logins after authentication is enabled.
+const DISABLED_POLL: Duration = Duration::from_millis(500);
 /// A large file is saved less often.
 const WRITTEN_BYTES_PER_MS_MAX: u64 = 200;
 
@@ -90,7 +92,8 @@ impl LoginsFile {
         let mut saved_version = None;
         let mut since_save = Stopwatch::start();
         loop {
-            let is_stopping = stop.recv_timeout(POLL) == Err(RecvTimeoutError::Disconnected);
+            let poll = if self.auth.is_enabled() { POLL } else { DISABLED_POLL };
+            let is_stopping = stop.recv_timeout(poll) == Err(RecvTimeoutError::Disconnected);
             let version = self.tokens.version().filter(|_| self.auth.is_enabled());
             let is_outdated = version != saved_version || since_save.elapsed_ms() >= self.tokens.share_interval_ms();
             let is_due = is_outdated && since_save.elapsed_ms() >= self.bytes / WRITTEN_BYTES_PER_MS_MAX;

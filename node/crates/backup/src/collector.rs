@@ -25,6 +25,8 @@ use crate::tail_handle::TailHandle;
 
 /// How often the thread polls the tap.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The same on a member without backups, whose tap is closed.
+const CLOSED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls between two syncs of the spool: one second.
 const POLLS_PER_SYNC: u32 = 20;
 /// Syncs for which the spool keeps its entries on a nearly full disk: one minute, in which a backup can save them.
@@ -62,7 +64,8 @@ impl Collector {
         let mut has_failed = false;
 
         for poll in (0..POLLS_PER_SYNC).cycle() {
-            if stop.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            let interval = if self.tap.is_open() { POLL_INTERVAL } else { CLOSED_POLL_INTERVAL };
+            if stop.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
             self.collect();

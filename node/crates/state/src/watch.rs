@@ -190,8 +190,12 @@ pub fn start(
             let mut watch_loop = WatchLoop::new(queue, WatchCore::new(store, header_fields, options));
             watch_loop.pools = Some(pools);
             drop(ready_tx);
-            while watch_loop.run_turn(TICK, || now_ms(started)) {
-                set_gauges(watch_loop.core.counts());
+            let mut wait = TICK;
+            while watch_loop.run_turn(wait, || now_ms(started)) {
+                let counts = watch_loop.core.counts();
+                // Without a stream, only the sweep is ever due.
+                wait = if counts.streams == 0 { Duration::from_millis(SWEEP_MS) } else { TICK };
+                set_gauges(counts);
             }
         }
     })?;

@@ -19,6 +19,8 @@ use super::{Node, Result, upgrade};
 
 /// How soon a member notices that a Raft snapshot has emptied its table, and how soon it asks again after a failure.
 const POLL: Duration = Duration::from_millis(100);
+/// The same while authentication is off.
+const DISABLED_POLL: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT_MS: u64 = 1_000;
 /// About 4,000 tokens. Lease renewals share the connection.
 const PAGE_BYTES_MAX: usize = 256 << 10;
@@ -41,7 +43,7 @@ pub(crate) async fn keep_fetching(node: Arc<Node>) {
     let mut known = KnownUntil::new();
     let mut resets = tokens.resets();
     loop {
-        sleep(POLL).await;
+        sleep(if node.users.auth.is_enabled() { POLL } else { DISABLED_POLL }).await;
         if resets != tokens.resets() {
             resets = tokens.resets();
             known.clear();

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-/// How often an idle thread looks for work.
+/// How often a thread looks for work that it expects, and how often it does in a store at rest.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A thread that is stopped and joined on drop.
 pub(super) struct EngineThread {

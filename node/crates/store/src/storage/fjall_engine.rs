@@ -159,7 +159,7 @@ impl RunningEngine {
             appender: Mutex::new(appender),
             flushes,
             flushing: Mutex::default(),
-            merges: MergeState::default(),
+            merges: MergeState::new(),
             garbage: GarbageCounters::default(),
             filters,
             space: SpaceState::default(),
@@ -281,6 +281,7 @@ impl FjallEngine {
         let mut pointers = Vec::new();
         if !large.is_empty() && self.values.layout() != Layout::Inline {
             let values = large.iter().map(|version| &version.value[..]);
+            self.write_back.wake();
             // A failure is logged. The buffer takes the values then, and a flush waits for disk space.
             pointers = appender.append(values, &mut |file| self.add_value_file(file)).unwrap_or_default();
         }

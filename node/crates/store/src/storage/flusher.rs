@@ -15,7 +15,7 @@ use kuorum_base::warn;
 
 use super::backpressure::L0_RUNS_MANY;
 use super::buffer::WriteBuffer;
-use super::engine_thread::POLL_INTERVAL;
+use super::engine_thread::{IDLE_INTERVAL, POLL_INTERVAL};
 use super::fjall_engine::FjallEngine;
 use super::values::UnsyncedFiles;
 use super::{Keyspace, ScanOrder, StorageError};
@@ -44,7 +44,7 @@ impl FjallEngine {
                 recv(stopped) -> _ => break,
                 recv(requests) -> request => request.ok().flatten(),
                 // A flush that found the disk full is retried.
-                default(POLL_INTERVAL) => None,
+                default(if was_full { POLL_INTERVAL } else { IDLE_INTERVAL }) => None,
             };
             if request.is_some()
                 || begun.is_some()

@@ -7,13 +7,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
+use crossbeam_channel::{Receiver, Sender, bounded, select};
 use kuorum_base::clock::throttle;
 use kuorum_base::files::disk_reserve;
 use kuorum_base::{error, warn};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::engine_thread::POLL_INTERVAL;
+use super::engine_thread::{IDLE_INTERVAL, POLL_INTERVAL};
 use super::fjall_engine::FjallEngine;
 use super::tiers::{self, L0Merge, TopLevels};
 use super::trees::{LAST_LEVEL, Merge};
@@ -30,8 +30,11 @@ const IDLE_POLLS: u32 = 600;
 /// A failed merge is left out for this many polls: 5 s if it met a full disk, and else 5 minutes.
 const FULL_DISK_POLLS: u32 = 100;
 const FAILURE_POLLS: u32 = 6_000;
+/// After this many polls without a change of the store's files, the thread waits for one. Each such wait counts as
+/// [`POLLS_PER_WAIT`] polls.
+const QUIET_POLLS: u32 = 40;
+const POLLS_PER_WAIT: u32 = 20;
 
-#[derive(Default)]
 pub(super) struct MergeState {
     /// The tree whose lower levels are being rewritten.
     // A lock, since a rewrite must wait for the running merge. It is held for a whole merge.
@@ -39,6 +42,8 @@ pub(super) struct MergeState {
     polls_since_flush: AtomicU32,
     /// Whether the L0 of each tree has been due since no merge could take it.
     is_blocked: [AtomicBool; 3],
+    /// Tells the thread that the store's files have changed.
+    changes: (Sender<()>, Receiver<()>),
 }
 
 /// The state of the merge thread for one tree.
@@ -53,8 +58,23 @@ struct TreeMerges {
 }
 
 impl MergeState {
+    pub(super) fn new() -> Self {
+        Self {
+            rewritten: Mutex::default(),
+            polls_since_flush: AtomicU32::new(0),
+            is_blocked: Default::default(),
+            changes: bounded(1),
+        }
+    }
+
     pub(super) fn count_flush(&self) {
         self.polls_since_flush.store(0, Ordering::Relaxed);
+        self.wake();
+    }
+
+    pub(super) fn wake(&self) {
+        // A full channel says so already.
+        self.changes.0.try_send(()).ok();
     }
 
     pub(super) fn is_blocked(&self) -> bool {
@@ -70,14 +90,28 @@ impl FjallEngine {
     pub(super) fn run_merges(&self, stopped: &Receiver<()>) {
         throttle::lower_priority(NICENESS);
         let mut trees: [TreeMerges; 3] = Default::default();
-        let pause = |trees: &[TreeMerges]| {
-            if trees.iter().all(|tree| tree.is_settled) { POLL_INTERVAL } else { Duration::ZERO }
-        };
-        while stopped.recv_timeout(pause(&trees)) == Err(RecvTimeoutError::Timeout) && self.check().is_ok() {
-            self.merges.polls_since_flush.fetch_add(1, Ordering::Relaxed);
+        let mut quiet_polls = 0;
+        loop {
+            let (pause, polls) = match trees.iter().all(|tree| tree.is_settled) {
+                false => (Duration::ZERO, 1),
+                true if quiet_polls < QUIET_POLLS => (POLL_INTERVAL, 1),
+                true => (IDLE_INTERVAL, POLLS_PER_WAIT),
+            };
+            select! {
+                recv(stopped) -> _ => return,
+                recv(self.merges.changes.1) -> _ => quiet_polls = 0,
+                default(pause) => quiet_polls = QUIET_POLLS.min(quiet_polls + 1),
+            }
+            if self.check().is_err() {
+                return;
+            }
+            let polls_since_flush = &self.merges.polls_since_flush;
+            if polls_since_flush.load(Ordering::Relaxed) < IDLE_POLLS {
+                polls_since_flush.fetch_add(polls, Ordering::Relaxed);
+            }
             for (keyspace, tree) in Keyspace::ALL.into_iter().zip(&mut trees) {
                 let rewritten = self.merges.rewritten.lock();
-                tree.failed.retain_mut(|(_, polls)| std::mem::replace(polls, polls.saturating_sub(1)) > 0);
+                tree.failed.retain_mut(|(_, left)| std::mem::replace(left, left.saturating_sub(polls)) > 0);
                 let merge = self.next_merge(keyspace, *rewritten == Some(keyspace), tree);
                 tree.is_settled = !merge.is_some_and(|merge| self.try_merge(keyspace, merge, tree));
                 MutexGuard::unlock_fair(rewritten);

@@ -78,6 +78,9 @@ impl FjallEngine {
     /// Notes that files were replaced.
     pub(super) fn expect_free_space(&self) {
         self.space.is_freeing.store(true, Ordering::Relaxed);
+        // One thread deletes the files, and the other may have them open.
+        self.merges.wake();
+        self.write_back.wake();
     }
 
     /// Like [`FjallEngine::check_free_space`]. If files were replaced since a wait last timed out, waits briefly for

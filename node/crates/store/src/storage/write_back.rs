@@ -17,12 +17,15 @@ use std::time::{Duration, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 
+use super::engine_thread::IDLE_INTERVAL;
 use super::tables;
 use super::values::VALUES_DIR;
 
 /// The pause after a sync. It doubles with each idle round, up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// After this many rounds without a sync, the thread rests until a writer wakes it.
+const QUIET_ROUNDS: u32 = 20;
 /// A file is synced when it has grown by this. That may delay a WAL sync by about a millisecond.
 const GROWN_BYTES: u64 = 256 << 10;
 /// The bytes that a writer may be ahead of the syncs, and the longest that it waits for them. So a disk with slow syncs
@@ -39,6 +42,7 @@ struct WriteBackState {
     wake: Sender<()>,
     /// True while writers of tables are behind. They are not paced then.
     is_unpaced: AtomicBool,
+    is_resting: Arc<AtomicBool>,
 }
 
 impl WriteBack {
@@ -48,8 +52,18 @@ impl WriteBack {
         let mut dirs: Vec<_> = dirs.map(SyncedDir::new).collect();
         // A rendezvous channel, so a send succeeds only between two rounds.
         let (wake, wakes) = bounded(0);
-        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut dirs, &wakes)).ok();
-        Self(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }))
+        let is_resting = Arc::new(AtomicBool::new(false));
+        let state = WriteBackState { wake, is_unpaced: AtomicBool::new(false), is_resting: Arc::clone(&is_resting) };
+        std::thread::Builder::new().name("write-back".into()).spawn(move || run(&mut dirs, &wakes, &is_resting)).ok();
+        Self(Arc::new(state))
+    }
+
+    /// Ends a rest of the thread. Never waits.
+    pub(super) fn wake(&self) {
+        if self.0.is_resting.load(Ordering::Relaxed) {
+            // If the thread is in a round, the next call reaches it.
+            self.0.wake.try_send(()).ok();
+        }
     }
 
     pub(super) fn pacer(&self) -> WritePacer {
@@ -97,15 +111,24 @@ impl WritePacer {
     }
 }
 
-fn run(dirs: &mut [SyncedDir], wakes: &Receiver<()>) {
+fn run(dirs: &mut [SyncedDir], wakes: &Receiver<()>, is_resting: &AtomicBool) {
     let mut pause = PAUSE_MAX;
-    while wakes.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
-        let mut synced = false;
+    let mut quiet_rounds = 0;
+    loop {
+        let rests = quiet_rounds == QUIET_ROUNDS;
+        is_resting.store(rests, Ordering::Relaxed);
+        match wakes.recv_timeout(if rests { IDLE_INTERVAL } else { pause }) {
+            Ok(()) => quiet_rounds = 0,
+            Err(RecvTimeoutError::Timeout) => quiet_rounds = QUIET_ROUNDS.min(quiet_rounds + 1),
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+        pause = PAUSE_MAX.min(2 * pause);
         for synced_dir in &mut *dirs {
             // Their writers sync the same files, and report their errors.
-            synced |= synced_dir.sync().unwrap_or(false);
+            if synced_dir.sync().unwrap_or(false) {
+                (pause, quiet_rounds) = (PAUSE_MIN, 0);
+            }
         }
-        pause = if synced { PAUSE_MIN } else { PAUSE_MAX.min(2 * pause) };
     }
 }
 
@@ -225,7 +248,8 @@ mod tests {
     #[test]
     fn a_writer_waits_for_one_round_per_chunk_and_two_at_its_end() {
         let (wake, wakes) = bounded(100);
-        let write_back = WriteBack(Arc::new(WriteBackState { wake, is_unpaced: AtomicBool::new(false) }));
+        let write_back =
+            WriteBack(Arc::new(WriteBackState { wake, is_unpaced: false.into(), is_resting: Arc::default() }));
         let mut pacer = write_back.pacer();
         (0..7).for_each(|_| pacer.add(AHEAD_BYTES / 2));
         pacer.finish();

@@ -100,6 +100,8 @@ type KeyBounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScanOrder {
     Forward,
+    /// Forward, and past the block cache.
+    ForwardOnce,
     Backward,
 }
 
@@ -560,7 +562,12 @@ impl StorageView {
 
     /// All records of a keyspace.
     pub(crate) fn all(&self, keyspace: Keyspace) -> RecordScan {
-        self.scan(keyspace, (Bound::Unbounded, Bound::Unbounded))
+        self.scan_once(keyspace, (Bound::Unbounded, Bound::Unbounded))
+    }
+
+    /// Like [`StorageView::scan`], for a scan of much of the store. It leaves the block cache alone.
+    pub(crate) fn scan_once(&self, keyspace: Keyspace, bounds: KeyBounds<'_>) -> RecordScan {
+        self.scan_in(ScanOrder::ForwardOnce, keyspace, bounds)
     }
 
     /// The records between the bounds, in key order. Bounds may be longer than any record key.

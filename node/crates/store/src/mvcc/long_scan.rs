@@ -29,7 +29,7 @@ pub(super) fn visit(
     loop {
         let view = storage.view();
         let (mut bytes, mut records, mut last) = (0, 0, None);
-        for record in view.scan(keyspace, (low.as_ref().map(AsRef::as_ref), high)) {
+        for record in view.scan_once(keyspace, (low.as_ref().map(AsRef::as_ref), high)) {
             let (key, value) = record?;
             visit(&view, &key, &value)?;
             throttle::pause_if_due();

@@ -33,6 +33,6 @@ impl StorePart {
 
     pub(super) fn scan(&self, view: &StorageView) -> RecordScan {
         let start = self.start.as_deref().map_or(Bound::Unbounded, Bound::Included);
-        view.scan(Keyspace::Kv, (start, self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded)))
+        view.scan_once(Keyspace::Kv, (start, self.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded)))
     }
 }

@@ -1,7 +1,7 @@
 //! A cache of the current values of hot keys, so that their reads skip the engine. Bounded in bytes.
 //!
 //! A write caches its value, since a read or a watcher's `prev_kv` often follows. On a member that nobody reads from,
-//! that would only cost CPU time and memory. So writes stop filling the cache once they have filled it in vain.
+//! that would only cost CPU time and memory. So writes stop filling the cache once they have filled a part of it in vain.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +22,8 @@ const ITEMS_ESTIMATED: usize = 100_000;
 /// A value larger than its shard is never cached. So there are few shards, and each has room for the largest request.
 const SHARDS_PER_CORE: usize = 4;
 const SHARD_BYTES_MIN: u64 = 2 << 20;
+/// Between two reads, writes fill at most the cache's size divided by this.
+const UNREAD_DIVISOR: u64 = 16;
 /// In a store that is this many times as large as the cache, one in [`MISSES_PER_INSERT`] small values is cached.
 const LARGE_STORE_FACTOR: u64 = 4;
 const MISSES_PER_INSERT: u32 = 13;
@@ -92,7 +94,7 @@ impl ValueCache {
     /// Caches a value that was just written, or drops the older one if nobody reads. Key and value must not be slices
     /// of a much larger buffer, or they keep it alive.
     pub(super) fn update(&self, key: &Bytes, id: ChangeId, value: &Bytes) {
-        if self.unread_bytes.load(Ordering::Relaxed) >= self.bytes {
+        if self.unread_bytes.load(Ordering::Relaxed) >= self.bytes / UNREAD_DIVISOR {
             return self.remove(key);
         }
         self.unread_bytes.fetch_add(weight_of(key, value), Ordering::Relaxed);
@@ -136,7 +138,7 @@ mod tests {
 
     #[test]
     fn writes_empty_a_cache_that_nobody_reads_and_fill_it_again_after_a_read() {
-        let cache = ValueCache::new(1 << 20);
+        let cache = ValueCache::new(UNREAD_DIVISOR << 20);
         let (key, id, value) = (Bytes::from("k"), ChangeId::default(), Bytes::from(vec![0; 1_000]));
         let is_cached_after = |writes: usize| {
             (0..writes).for_each(|_| cache.update(&key, id, &value));

@@ -16,7 +16,7 @@ static OF_THIS_PROCESS: LazyLock<CacheSizes> = LazyLock::new(|| CacheSizes::for_
 pub(crate) struct CacheSizes {
     /// The current values of hot keys.
     pub(crate) values_bytes: u64,
-    /// fjall's block cache. Each scan of a large store fills it.
+    /// fjall's block cache.
     pub(crate) blocks_bytes: u64,
     /// The indexes and Bloom filters of tables. Only gets in a store that outgrows the block cache load them.
     pub(crate) table_indexes_bytes: u64,

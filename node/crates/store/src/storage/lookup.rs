@@ -10,7 +10,6 @@
 mod directory;
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -18,8 +17,8 @@ use bytes::Bytes;
 use lsm_tree::table::block::BlockType;
 use lsm_tree::table::filter::block::FilterBlock;
 use lsm_tree::table::filter::standard_bloom;
-use lsm_tree::table::{Block, BlockHandle, DataBlock, IndexBlock};
-use lsm_tree::{AbstractTree as _, AnyTree, CompressionType, InternalValue, SeqNo, Table, TableId};
+use lsm_tree::table::{BlockHandle, DataBlock, IndexBlock};
+use lsm_tree::{AbstractTree as _, AnyTree, InternalValue, SeqNo, Table, TableId};
 
 use self::directory::{BlockDirectory, common_prefix_bytes};
 use super::tables::OpenTables;
@@ -118,7 +117,7 @@ impl IndexedTable {
         match self.locate(lookup)? {
             Location::Absent => Ok(None),
             Location::Block(handle) => {
-                let block = self.read(lookup, handle, BlockType::Data)?;
+                let block = lookup.files.read_block(&self.table, handle, BlockType::Data)?;
                 Ok(DataBlock::new(block).point_read(lookup.key, SeqNo::MAX))
             }
             Location::Unknown => self.table.get(lookup.key, SeqNo::MAX, lookup.hash),
@@ -133,7 +132,8 @@ impl IndexedTable {
         };
 
         let Some(partition) = top_level.filters.find(lookup.key) else { return Ok(Location::Unknown) };
-        let read_filter = || self.read(lookup, partition.handle, BlockType::Filter).map(FilterBlock::new);
+        let read_filter =
+            || lookup.files.read_block(&self.table, partition.handle, BlockType::Filter).map(FilterBlock::new);
         let Some(filter) = self.load_once(&partition.content, read_filter)? else { return Ok(Location::Unknown) };
         if !filter.maybe_contains_hash(lookup.hash)? {
             return Ok(Location::Absent);
@@ -183,33 +183,13 @@ impl IndexedTable {
         shared_bytes: usize,
         entry: fn(BlockHandle) -> Entry,
     ) -> lsm_tree::Result<BlockDirectory<Entry>> {
-        let block = IndexBlock::new(self.read(lookup, handle, BlockType::Index)?);
+        let block = IndexBlock::new(lookup.files.read_block(&self.table, handle, BlockType::Index)?);
         let listed = block.iter().map(|item| {
             assert!(item.prefix.is_none(), "lsm-tree stores the keys of an index block whole");
             let last_key = &block.as_slice()[item.end_key.0..item.end_key.1];
             (last_key, entry(BlockHandle::new(item.offset, item.size)))
         });
         Ok(BlockDirectory::new(shared_bytes, listed))
-    }
-
-    /// Reads a block past the block cache, and verifies its checksum.
-    fn read(&self, lookup: &Lookup<'_>, handle: BlockHandle, kind: BlockType) -> lsm_tree::Result<Block> {
-        let file = match lookup.files.get(&self.table) {
-            Some(file) => file,
-            None => {
-                let file = Arc::new(File::open(&*self.table.path)?);
-                lookup.files.insert(&self.table, Arc::clone(&file));
-                file
-            }
-        };
-        let compression = match kind {
-            BlockType::Data => self.table.metadata.data_block_compression,
-            BlockType::Index => self.table.metadata.index_block_compression,
-            BlockType::Filter | BlockType::Meta => CompressionType::None,
-        };
-        let block = Block::from_file(&file, handle, compression)?;
-        let found = block.header.block_type;
-        if found == kind { Ok(block) } else { Err(lsm_tree::Error::InvalidTag(("BlockType", found.into()))) }
     }
 }
 

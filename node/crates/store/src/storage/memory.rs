@@ -237,7 +237,7 @@ impl Iterator for MemoryScan {
     type Item = Result<Record, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (mut rest, is_forward) = (self.rest()?, self.order == ScanOrder::Forward);
+        let (mut rest, is_forward) = (self.rest()?, self.order != ScanOrder::Backward);
         let (key, value) = if is_forward { rest.next() } else { rest.next_back() }?;
         let (key, value) = (key.clone(), value.clone());
         *if is_forward { &mut self.low } else { &mut self.high } = Bound::Excluded(key.clone());

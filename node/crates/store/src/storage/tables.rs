@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kuorum_base::files::{FileLimits, disk_reserve, removal};
-use lsm_tree::{AbstractTree as _, AnyTree, DescriptorTable, GlobalTableId, Table};
+use lsm_tree::table::block::BlockType;
+use lsm_tree::table::{Block, BlockHandle};
+use lsm_tree::{AbstractTree as _, AnyTree, CompressionType, DescriptorTable, GlobalTableId, Table};
 use parking_lot::Mutex;
 
 use super::StorageError;
@@ -58,6 +60,26 @@ impl<'a> OpenTables<'a> {
 
     pub(super) fn insert(&self, table: &Table, file: Arc<File>) {
         self.descriptors.insert_for_table(self.id(table), file);
+    }
+
+    /// Reads a block past the block cache, and verifies its checksum.
+    pub(super) fn read_block(&self, table: &Table, handle: BlockHandle, kind: BlockType) -> lsm_tree::Result<Block> {
+        let file = match self.get(table) {
+            Some(file) => file,
+            None => {
+                let file = Arc::new(File::open(&*table.path)?);
+                self.insert(table, Arc::clone(&file));
+                file
+            }
+        };
+        let compression = match kind {
+            BlockType::Data => table.metadata.data_block_compression,
+            BlockType::Index => table.metadata.index_block_compression,
+            BlockType::Filter | BlockType::Meta => CompressionType::None,
+        };
+        let block = Block::from_file(&file, handle, compression)?;
+        let found = block.header.block_type;
+        if found == kind { Ok(block) } else { Err(lsm_tree::Error::InvalidTag(("BlockType", found.into()))) }
     }
 
     /// The next read opens the table by its name.

@@ -16,7 +16,7 @@
 //! | `Merger`, `next_table_id` | The keys of several tables, and the files that a failed merge has left. |
 //! | `Table::range`, `MvccStream` | Scans that report removals. |
 //! | `Header`, `Block`, `DataBlock` | The intact blocks of a table that does not open. |
-//! | `Table::regions`, `IndexBlock`, `FilterBlock` | Gets that keep a table's index and filter out of the block cache. |
+//! | `Table::regions`, `IndexBlock`, `FilterBlock` | Gets and long scans that read past the block cache. |
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -176,7 +176,7 @@ impl Trees {
             saw_corruption: Arc::clone(&self.saw_corruption),
             small_tree: self.if_small(keyspace).cloned(),
         };
-        state.runs[keyspace as usize].scan(bounds, order, errors)
+        state.runs[keyspace as usize].scan(self.tree(keyspace), bounds, order, errors)
     }
 
     /// The tree, if a failed read can afford to verify all its tables. A start fails on those of `sys` before any scrub

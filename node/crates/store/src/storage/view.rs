@@ -69,7 +69,7 @@ impl Iterator for MergedScan {
     type Item = Result<(Bytes, Option<Bytes>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let compare = |a: &[u8], b: &[u8]| if self.order == ScanOrder::Forward { a.cmp(b) } else { b.cmp(a) };
+        let compare = |a: &[u8], b: &[u8]| if self.order == ScanOrder::Backward { b.cmp(a) } else { a.cmp(b) };
         // Of equal keys this takes the first, which is the newest.
         let heads = self.buffers.iter_mut().enumerate().filter_map(|(at, scan)| Some((at, scan.peek()?.key())));
         let Some((newest, key)) = heads.min_by(|(_, a), (_, b)| compare(a, b)) else { return self.tree.next() };

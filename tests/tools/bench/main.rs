@@ -64,7 +64,7 @@ const USAGE: &str =
     "usage: bench [--quick] [--row PART_OF_A_NAME]... [--seed NUMBER] [--seconds NUMBER] [--large-keys NUMBER]
              [--large-store-gb NUMBER] [--missed-entries NUMBER] [--upkeep-keys NUMBER] [--upkeep-value-bytes NUMBER]
              [--upkeep-clients NUMBER] [--copies-mb NUMBER] [--copies-value-bytes NUMBER] [--pods NUMBER]
-             [--sustained-seconds NUMBER] [--sustained-keys NUMBER]
+             [--sustained-seconds NUMBER] [--sustained-keys NUMBER] [--sustained-filled]
              [--turns NUMBER] [--tls] [--kuorum-alone] [--profile] [--figures]";
 
 fn main() -> ExitCode {
@@ -119,6 +119,7 @@ fn default_plan() -> Plan {
         sustained: Duration::from_secs(60),
         sustained_keys: 200_000,
         sustained_turns: 5,
+        fills_sustained: false,
         seed: 1,
         only: Vec::new(),
         kuorum_alone: false,
@@ -162,6 +163,7 @@ fn plan(arguments: impl Iterator<Item = String>, certificates: &Path) -> Result<
             "--pods" => plan.pods = number::<NonZeroU64>(&value()?)?.get(),
             "--sustained-seconds" => plan.sustained = Duration::from_secs(number::<NonZeroU64>(&value()?)?.get()),
             "--sustained-keys" => plan.sustained_keys = number::<NonZeroU64>(&value()?)?.get(),
+            "--sustained-filled" => plan.fills_sustained = true,
             "--turns" => plan.set_turns(number::<NonZeroUsize>(&value()?)?.get()),
             "--seconds" => plan.measured = Duration::from_secs(number(&value()?)?),
             _ => return Err(format!("{argument} is unknown; {USAGE}")),

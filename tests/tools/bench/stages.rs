@@ -56,6 +56,8 @@ pub(crate) struct Plan {
     pub(crate) sustained: Duration,
     pub(crate) sustained_keys: u64,
     pub(crate) sustained_turns: usize,
+    /// Whether all those keys are written before a turn.
+    pub(crate) fills_sustained: bool,
     pub(crate) seed: u64,
     /// Runs only rows whose name contains one of these texts, if there are any. `^` and `$` stand for the ends of a name.
     pub(crate) only: Vec<String>,

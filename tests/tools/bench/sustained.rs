@@ -2,10 +2,15 @@
 //!
 //! Each turn has new servers, and only one cluster runs at a time. So all that the disk gets is theirs.
 
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kuorum_proto::etcdserverpb::PutRequest;
+use kuorum_proto::etcdserverpb::request_op::Request;
 use kuorum_tests::certificates::{Authority, Secured};
+use kuorum_tests::client::Client;
+use kuorum_tests::kv;
 use kuorum_tests::process::{Process, resident_bytes};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
@@ -19,7 +24,7 @@ use super::report::{Measure, Report, mebibytes};
 use super::servers;
 use super::stages::{Plan, thousands};
 use super::traffic::{Duty, Resource, Role, Trial};
-use super::workloads::{Keys, PUT};
+use super::workloads::{Keys, PUT, TXN};
 
 const MEMBERS: usize = 3;
 const CLIENTS: usize = 99;
@@ -27,6 +32,9 @@ const CONNECTIONS: usize = 9;
 const VALUE_BYTES: usize = 1_024;
 const RETENTION: Duration = Duration::from_secs(10);
 const NODES: u64 = 5_000;
+/// The puts in one transaction of the fill.
+const FILL_PUTS: usize = 32;
+const SIZE_POLL: Duration = Duration::from_millis(500);
 
 /// Runs all wanted rows.
 ///
@@ -43,6 +51,8 @@ struct Turn {
     measure: Measure,
     /// The rate and the memory of each minute.
     minutes: Vec<String>,
+    /// The highest dbSize of a member over the bytes of all keys and values, if all keys were written first.
+    peak_size_ratio: Option<f64>,
 }
 
 fn measure(
@@ -56,12 +66,15 @@ fn measure(
     }
     for _ in 0..plan.sustained_turns {
         for subject in plan.subjects() {
-            let Turn { measure, minutes } =
+            let Turn { measure, minutes, peak_size_ratio } =
                 turn(plan, &subject).map_err(|problem| format!("{row}: {}: {problem}", subject.name))?;
             eprintln!("{row}: {}: {}", subject.name, measure.summary());
             report.add(row, subject.name, measure);
             if minutes.len() > 1 {
                 report.say(format!("{row}: {} by the minute: {}.", subject.name, minutes.join("; ")));
+            }
+            if let Some(ratio) = peak_size_ratio {
+                report.say(format!("{row}: {}: the peak dbSize is {ratio:.2} times the live data.", subject.name));
             }
         }
     }
@@ -73,9 +86,14 @@ fn put_turn(plan: &Plan, subject: &Subject) -> Result<Turn, String> {
     let retention = format!("--auto-compaction-retention={}s", RETENTION.as_secs());
     let cluster = servers::cluster_with(subject, MEMBERS, None, &[&retention]);
     let target = Target::of(&cluster.members);
+    let keys = Keys { prefix: "/bench/s/", count: plan.sustained_keys };
+    if plan.fills_sustained {
+        let mut fill = FreshFill { keys, numbers: 0..keys.count, random: Random::new(!plan.seed) };
+        load::run(&target, CONNECTIONS, &mut fill, Length::Whole)?;
+    }
     let device = DeviceMark::new(cluster.members[0].data_dir())?;
     let mut puts = FreshPuts {
-        keys: Keys { prefix: "/bench/s/", count: plan.sustained_keys },
+        keys,
         random: Random::new(plan.seed),
         rates: Rates::start(),
         processes: &target.processes,
@@ -84,7 +102,17 @@ fn put_turn(plan: &Plan, subject: &Subject) -> Result<Turn, String> {
 
     let length = Length::Time { warm_up: Duration::ZERO, measured: plan.sustained };
     let run = || load::run(&target, CLIENTS, &mut puts, length);
-    let run = plan.profiled_for(plan.sustained, "sustained", &cluster.members[0], run)?;
+    let endpoints = Vec::from_iter(cluster.members.iter().map(|member| member.endpoint()));
+    let has_ended = AtomicBool::new(!plan.fills_sustained);
+    let (run, peak_bytes) = std::thread::scope(|scope| {
+        let peak_bytes = scope.spawn(|| peak_db_size(&endpoints, &has_ended));
+        let run = plan.profiled_for(plan.sustained, "sustained", &cluster.members[0], run);
+        has_ended.store(true, Ordering::Relaxed);
+        (run, peak_bytes.join().expect("the members report their status"))
+    });
+    let run = run?;
+    let live_bytes = keys.count * (keys.key(0).len() + VALUE_BYTES) as u64;
+    let peak_size_ratio = plan.fills_sustained.then_some(mebibytes(peak_bytes?) / mebibytes(live_bytes));
     let measure = with_disk(Measure::of(&run), &puts.rates, device.written_bytes()?, plan.sustained);
 
     let mut minutes = Vec::new();
@@ -92,7 +120,22 @@ fn put_turn(plan: &Plan, subject: &Subject) -> Result<Turn, String> {
     for (rate, bytes) in puts.rates.by_minute(plan.sustained).into_iter().zip(puts.resident_bytes) {
         minutes.push(format!("{}/s, {:.0} MiB", thousands(rate), mebibytes(bytes)));
     }
-    Ok(Turn { measure, minutes })
+    Ok(Turn { measure, minutes, peak_size_ratio })
+}
+
+/// The highest dbSize that any member reports until the turn has ended.
+fn peak_db_size(endpoints: &[String], has_ended: &AtomicBool) -> Result<u64, String> {
+    load::block_on(async {
+        let clients = Vec::from_iter(endpoints.iter().map(|endpoint| Client::new(endpoint)));
+        let mut peak_bytes = 0;
+        while !has_ended.load(Ordering::Relaxed) {
+            for client in &clients {
+                peak_bytes = peak_bytes.max(client.status().await.db_size.unsigned_abs());
+            }
+            tokio::time::sleep(SIZE_POLL).await;
+        }
+        Ok(peak_bytes)
+    })
 }
 
 /// The latency columns have the lag of the watchers. etcd takes no backups, since it has no such feature.
@@ -118,7 +161,7 @@ fn production_turn(plan: &Plan, subject: &Subject) -> Result<Turn, String> {
     let outcome = trial.run(&target)?;
     let measure = lag::measure_of(&outcome, &outcome.latencies.lag, &target);
     let measure = with_disk(measure, &outcome.rates, device.written_bytes()?, plan.sustained);
-    Ok(Turn { measure, minutes: Vec::new() })
+    Ok(Turn { measure, minutes: Vec::new(), peak_size_ratio: None })
 }
 
 /// Three API servers with 33 updates in flight each. The kinds of objects have their shares in [`lag::kubernetes`].
@@ -148,6 +191,25 @@ fn with_disk(measure: Measure, rates: &Rates, device_bytes: u64, length: Duratio
         worst_per_second: Some(rates.worst_second(length) as f64),
         device_kb: Some(device_bytes as f64 / 1e3 / writes / MEMBERS as f64),
         ..measure
+    }
+}
+
+/// Puts every key once, in transactions, with values like those of [`FreshPuts`].
+struct FreshFill {
+    keys: Keys,
+    /// The keys that are left.
+    numbers: Range<u64>,
+    random: Random,
+}
+
+impl Workload for FreshFill {
+    fn next(&mut self, _client: usize, message: &mut Vec<u8>) -> Option<&'static str> {
+        if self.numbers.is_empty() {
+            return None;
+        }
+        let put = |number| Request::RequestPut(kv::put(self.keys.key(number), self.random.bytes(VALUE_BYTES)));
+        kv::txn(self.numbers.by_ref().take(FILL_PUTS).map(put)).encode(message).expect("a vector grows");
+        Some(TXN)
     }
 }
 

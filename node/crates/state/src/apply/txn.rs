@@ -348,12 +348,7 @@ pub(super) fn put(
     #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; requests are far below 2^53 bytes")]
     metrics.put_bytes.increment((request.key.len() + value.len()) as f64);
     leases.reattach(&request.key, state.map_or(0, |state| state.lease), lease);
-    match prev_kv.clone() {
-        Some(previous) => txn.put_over(request.key, value, lease, previous),
-        None => {
-            txn.put(request.key, value, lease);
-        }
-    }
+    txn.put_over(request.key, value, lease, state, prev_kv.clone());
     Ok(PutResponse { header: header(txn.revision()), prev_kv })
 }
 

@@ -212,15 +212,20 @@ impl<'a> WriteTxn<'a> {
     /// Stores a key. Returns its previous state.
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) -> Option<KeyState> {
         let before = self.state(&key);
-        let previous = before.as_ref().map_or(PreviousVersion::Absent, |before| self.replaced(&key, before));
-        self.store(key, value, lease, before, previous);
+        self.put_over(key, value, lease, before, None);
         before
     }
 
-    /// Like [`WriteTxn::put`], for a caller that has just read the key.
-    pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, previous: KeyValue) {
-        let before = self.state(&key);
-        self.store(key, value, lease, before, PreviousVersion::Known(previous));
+    /// Like [`WriteTxn::put`], for a caller that has just got the key's state, and may have read its value too. That
+    /// saves a search of the key index.
+    pub fn put_over(&mut self, key: Bytes, value: Bytes, lease: i64, before: Option<KeyState>, read: Option<KeyValue>) {
+        debug_assert_eq!(before, self.state(&key), "the key has changed since the caller got its state");
+        let previous = match (read, &before) {
+            (Some(read), _) => PreviousVersion::Known(read),
+            (None, Some(before)) => self.replaced(&key, before),
+            (None, None) => PreviousVersion::Absent,
+        };
+        self.store(key, value, lease, before, previous);
     }
 
     /// The version that a change replaces, for watchers. They get the one from before this request.
@@ -402,10 +407,8 @@ mod tests {
     fn put(writer: &mut StoreWriter, entry: &Bytes, value_bytes: usize) {
         let mut txn = writer.txn().with_buffer_bytes(entry.len());
         let (key, value) = (entry.slice(0..3), entry.slice(3..3 + value_bytes));
-        match txn.get(&key).unwrap() {
-            Some(previous) => txn.put_over(key, value, 0, previous),
-            None => drop(txn.put(key, value, 0)),
-        }
+        let (before, read) = (txn.state(&key), txn.get(&key).unwrap());
+        txn.put_over(key, value, 0, before, read);
         txn.finish();
     }
 

@@ -12,16 +12,16 @@ use super::{ValueFiles, ValueSpan};
 
 /// A file counts as free of garbage unless that exceeds its size divided by this.
 pub(super) const PERCENT_DIVISOR: u64 = 100;
-/// Routinely, files keep garbage up to their live bytes divided by this. Under random updates, each written byte is
-/// then copied about once.
-const ROUTINE_DIVISOR: u64 = 3;
+/// Routinely, files keep garbage up to this percentage of their live bytes. Under random updates, that is just above
+/// the amount at which the oldest files are half garbage. Each written byte is then copied about once.
+const ROUTINE_PERCENT: u64 = 40;
 /// They may also keep this many full files of garbage, which spares a small store most copies.
 const ROUTINE_FILES: u64 = 4;
 
 /// How much garbage may stay in the value files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tolerance {
-    /// A third of the live bytes, and more in files of which the next compaction frees most of the rest.
+    /// Two fifths of the live bytes, and more in files of which the next compaction frees most of the rest.
     Routine,
     /// Half of any file, and this many bytes in all files together.
     AtMost(u64),
@@ -82,7 +82,7 @@ impl FileFacts {
 pub(super) fn choose(files: &[FileFacts], tolerance: Tolerance, file_bytes: u64) -> Vec<Verdict> {
     let live_bytes: u64 = files.iter().map(|file| file.live_bytes).sum();
     let (divisor, kept_bytes_max) = match tolerance {
-        Tolerance::Routine => (2, (live_bytes / ROUTINE_DIVISOR).max(ROUTINE_FILES * file_bytes)),
+        Tolerance::Routine => (2, (live_bytes * ROUTINE_PERCENT / 100).max(ROUTINE_FILES * file_bytes)),
         Tolerance::AtMost(bytes) => (2, bytes),
         Tolerance::Percent => (PERCENT_DIVISOR, u64::MAX),
     };
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn files_of_one_age_are_copied_a_few_at_a_time() {
         let verdicts = choose(&files(&[(70, 0); 100]), Tolerance::Routine, 100);
-        assert_eq!(verdicts.iter().filter(|verdict| **verdict == Copy).count(), 23);
+        assert_eq!(verdicts.iter().filter(|verdict| **verdict == Copy).count(), 7);
     }
 
     proptest! {

@@ -93,14 +93,14 @@ pub(super) fn standbys(data: &DataDir) -> Vec<Member> {
 fn is_standby_in_wal(data: &DataDir, member: MemberId) -> bool {
     let mut encoded_id = Vec::new();
     prost::encoding::encode_varint(member.0, &mut encoded_id);
+    let id_finder = memchr::memmem::Finder::new(&encoded_id);
 
     for entry in &data.recovered.entries {
         if entry.index <= data.applied.index {
             continue;
         }
         // Only an entry that contains the member's id is worth decoding.
-        let contains_id = entry.data.windows(encoded_id.len()).any(|bytes| bytes == encoded_id);
-        if !contains_id {
+        if id_finder.find(&entry.data).is_none() {
             continue;
         }
 

@@ -455,7 +455,9 @@ async fn a_lone_member_keeps_all_that_is_intact() {
     assert_eq!(read(&mut client, 3).await.unwrap(), value(3, LARGE));
     assert!(read(&mut client, 0).await.unwrap_err().message().contains("k000"));
 
-    assert!(compare(&mut client, value_is(0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
+    // An operand that equals a corrupt value becomes its spare copy.
+    assert!(compare(&mut client, value_is(2, CompareResult::Equal, value(2, LARGE)), "equal").await.unwrap());
+    assert_eq!(read(&mut client, 2).await.unwrap(), value(2, LARGE));
     assert!(!compare(&mut client, value_is(0, CompareResult::Equal, value(1, LARGE)), "other").await.unwrap());
     let delete = pb::DeleteRangeRequest { key: key(1), ..Default::default() };
     for refused in [
@@ -473,10 +475,11 @@ async fn a_lone_member_keeps_all_that_is_intact() {
     let canceled = next(&mut responses).await;
     assert!(canceled.events.is_empty() && canceled.cancel_reason.contains("can't be read"), "{canceled:?}");
     assert_eq!(client.kv.delete_range(delete).await.unwrap().into_inner().deleted, 1);
-    client.put("k002", "new").await.unwrap();
+    eventually!(member.log().contains("repaired a corrupt value"), "the spare copy does not repair its value");
     compact(&mut client).await;
     eventually!(is_ok(member, "/readyz"), "timeout until it is ready");
-    assert!(!status().contains("corrupt"));
+    eventually!(status().contains(": healthy\n"), "timeout until it is healthy");
+    assert_eq!(read(&mut client, 2).await.unwrap(), value(2, LARGE));
 }
 
 /// Kills the first member, flips a bit or flips it back, and starts the member again.

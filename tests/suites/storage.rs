@@ -2,6 +2,7 @@
 
 mod corrupt_files;
 pub(crate) mod corrupt_members;
+mod garbage;
 mod kill;
 mod large_values;
 pub(crate) mod store_transfers;

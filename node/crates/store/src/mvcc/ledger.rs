@@ -138,7 +138,7 @@ impl ValueLedger {
         (id, value): (ChangeId, ValueSpan),
         end: Option<Supersession>,
     ) {
-        if value.address >= scanned.scanned_below || scanned.len() >= self.entries_max / 2 {
+        if value.address + u64::from(value.bytes) > scanned.scanned_below || scanned.len() >= self.entries_max / 2 {
             return;
         }
         match end {

@@ -132,6 +132,11 @@ impl Store {
             prefix.clone_into(&mut previous_prefix);
             previous_revision = id.main;
         })?;
+        // Addresses are used again if the newest value files were lost together with the record of their end. The death
+        // of a lost value must not free the value that has its address now, so only scans may find dead values.
+        if has_overlap(&live) {
+            entries = ledger.begin_scan(sealed.end());
+        }
 
         let changes = [ChangeId { main: Revision(self.0.floor.get()), sub: 0 }, flushed].map(record::rev_key);
         let changes = (Bound::Included(&changes[0][..]), Bound::Included(&changes[1][..]));
@@ -163,4 +168,12 @@ impl Store {
         live.sort_unstable();
         Ok(live)
     }
+}
+
+/// Whether any two of these pointers, which are sorted, share an address.
+fn has_overlap(pointers: &[Pointer]) -> bool {
+    pointers.windows(2).any(|pair| {
+        let (first, second) = (pair[0].span(), pair[1].span());
+        first.address + u64::from(first.bytes) > second.address
+    })
 }

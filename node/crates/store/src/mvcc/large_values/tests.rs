@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
+use crate::mvcc::compaction::CompactionHash;
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::query::RangeQuery;
 use crate::mvcc::{self, LastApplied, MvccOptions, ReadError, StoreWriter};
@@ -128,6 +129,34 @@ fn a_lazy_collection_copies_less_under_steady_updates_and_catches_up_after_them(
     };
     let (eager, lazy) = (copied_bytes(Tolerance::HALF), copied_bytes(Tolerance::Routine));
     assert!(lazy < eager * 3 / 4, "{lazy} against {eager}");
+}
+
+#[test]
+fn the_end_of_a_lost_value_frees_no_value_that_has_its_address() {
+    for new_bytes in [VALUE_BYTES, 5 * VALUE_BYTES / 2, VALUE_BYTES / 3] {
+        let test = TestStore::new(true);
+        test.store.persist().unwrap();
+        let mut test = test.reopen(|dir| fs::remove_dir_all(dir.join("store/values")).unwrap());
+        // Every other new value becomes garbage, so that the files are copied while the lost values are live.
+        for key in KEYS..3 * KEYS {
+            test.put_value(KEYS + key / 2, Noise(key).bytes(new_bytes));
+        }
+        let compact = |test: &mut TestStore| {
+            test.put_value(9 * KEYS, "last".into());
+            test.writer.compact(test.writer.revision()).unwrap();
+            test.writer.commit(LastApplied::default()).unwrap();
+            test.store.compact_physically_with(test.store.compacted(), CompactionHash::Skip, &mut || {}).unwrap();
+        };
+        compact(&mut test);
+        test.store.defragment().unwrap();
+        test.store.measure_garbage().unwrap();
+
+        (0..KEYS).for_each(|key| test.put_value(key, "small".into()));
+        compact(&mut test);
+        test.store.free_values(Tolerance::Percent).unwrap();
+        let test = test.reopen(|_| ());
+        assert!(read(&test.store).unwrap() == test.values, "with values of {new_bytes} bytes");
+    }
 }
 
 #[test]

@@ -61,7 +61,7 @@ impl ValueFile {
         for &pointer in pointers {
             match self.offset_of(pointer).and_then(|offset| u32::try_from(offset).ok()) {
                 Some(offset) => {
-                    push_extent(&mut found, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
+                    add_extent(&mut found, Extent { address: pointer.address, offset, bytes: pointer.stored_bytes });
                 }
                 None => follows_lost_values = true,
             }
@@ -69,11 +69,6 @@ impl ValueFile {
         let garbage_bytes = self.value_bytes().saturating_sub(bytes_of(&found));
 
         let mut liveness = self.liveness.lock();
-        debug_assert!(
-            bytes_of(&without(&found, &mut liveness.dead)) == bytes_of(&found),
-            "a live value of {} was counted as dead",
-            self.path.display()
-        );
         *liveness = Liveness { found: Some(found.into()), dead: Vec::new(), garbage_bytes, follows_lost_values };
         self.publish_garbage(&liveness);
     }
@@ -116,6 +111,16 @@ pub(super) fn push_extent(extents: &mut Vec<Extent>, next: Extent) {
     match extents.last_mut() {
         Some(last) if last.end() == next.address && last.offset + last.bytes == next.offset => last.bytes += next.bytes,
         Some(_) | None => extents.push(next),
+    }
+}
+
+/// Like [`push_extent`], but joins extents that overlap. The pointer of a lost value may overlap newer values.
+fn add_extent(extents: &mut Vec<Extent>, next: Extent) {
+    match extents.last_mut() {
+        Some(last) if next.address < last.end() => {
+            last.bytes += u32::try_from(next.end().saturating_sub(last.end())).expect("it is a part of an extent");
+        }
+        Some(_) | None => push_extent(extents, next),
     }
 }
 

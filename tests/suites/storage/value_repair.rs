@@ -490,22 +490,30 @@ async fn crash_and_flip(cluster: &mut Cluster, corruption: &Place) -> Client {
 }
 
 #[tokio::test]
-async fn a_replay_on_a_lone_member_keeps_what_was_acknowledged() {
+async fn a_replay_on_a_lone_member_keeps_a_value_that_a_put_has_kept() {
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
-    fill(&mut cluster, 2, LARGE).await;
+    fill(&mut cluster, 1, LARGE).await;
+    start_intact(&mut cluster).await;
+    let corruption = place(&cluster.members[0], 0);
+    cluster.client(0).kv.put(keeping(0)).await.unwrap();
+    let mut client = crash_and_flip(&mut cluster, &corruption).await;
+    assert_eq!(read(&mut client, 0).await.unwrap(), value(0, LARGE));
+}
+
+#[tokio::test]
+async fn a_replay_on_a_lone_member_keeps_the_outcomes_of_compares() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 1, LARGE).await;
     start_intact(&mut cluster).await;
     let mut client = cluster.client(0);
-    let places = [0, 1].map(|number| place(&cluster.members[0], number));
-    client.kv.put(keeping(1)).await.unwrap();
-    client = crash_and_flip(&mut cluster, &places[1]).await;
-    assert_eq!(read(&mut client, 1).await.unwrap(), value(1, LARGE));
+    let corruption = place(&cluster.members[0], 0);
     assert!(compare(&mut client, is_not_empty(0), "ordered").await.unwrap());
     assert!(cluster.members[0].data_dir().join("member/store/spare-values").exists());
     assert!(compare(&mut client, value_is(0, CompareResult::Equal, value(0, LARGE)), "equal").await.unwrap());
     assert!(!compare(&mut client, value_is(0, CompareResult::NotEqual, value(0, LARGE)), "differs").await.unwrap());
     // With a whole sector gone, what is left of the value proves nothing.
-    File::options().write(true).open(&places[0].path).unwrap().write_all_at(&[0; 512], places[0].offset).unwrap();
-    client = crash_and_flip(&mut cluster, &places[0]).await;
+    File::options().write(true).open(&corruption.path).unwrap().write_all_at(&[0; 512], corruption.offset).unwrap();
+    client = crash_and_flip(&mut cluster, &corruption).await;
     for (marker, expected) in [("ordered", "set"), ("equal", "set"), ("differs", "")] {
         assert_eq!(get(&mut client, marker, false).await.unwrap(), expected, "{marker}");
     }

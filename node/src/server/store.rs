@@ -107,7 +107,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         sizes: handles.space.sizes.clone(),
         slow_after: config.upkeep.slow_apply,
     })?;
-    let (disk_handle, jobs, compacted) = DiskHandle::with_queue();
+    let (disk_handle, jobs, reports) = DiskHandle::with_queue();
     let disk = disk::start(disk::DiskParts {
         store: state.store.clone(),
         sizes: handles.space.sizes.clone(),
@@ -120,7 +120,7 @@ pub(super) fn start(config: &Config, handles: &SharedHandles, parts: StoreStartP
         durability: parts.durability,
         snapshot_entries: config.raft.snapshot_entries,
         stop: parts.stop,
-        compacted,
+        reports,
         compaction_pause: config.compaction.pause,
     })?;
     Ok(RunningStore { hub, disk_handle, apply_queue, apply, watch, disk, store: state.store.clone() })

@@ -417,6 +417,26 @@ async fn read_errors_that_pass_cost_no_entry_and_no_member() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_client_that_waits_for_a_compaction_learns_of_its_failure() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[]);
+    fill(&mut cluster, 100, SMALL).await;
+    start_intact(&mut cluster).await;
+    let mut client = cluster.client(0);
+    let revision = client.put("last", "").await.unwrap();
+
+    // The compaction of a small store reads all values for its hash.
+    flip(&place(&cluster.members[0], 50));
+    // The second request finds the revision compacted, and waits for the same work.
+    for _ in 0..2 {
+        let compaction = client.kv.compact(pb::CompactionRequest { revision, physical: true });
+        let failure = hang::timeout(DONE_WITHIN, compaction).await.expect("a response comes").unwrap_err();
+        assert!(failure.message().contains("could not free its space"), "{failure}");
+        assert!(failure.message().contains("a record can't be read"), "{failure}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_failed_flush_before_giving_up_ends_the_process() {
     let mut cluster = Cluster::with_only(&Subject::kuorum(), 2, &[], None);
     let home = tempfile::tempdir().unwrap();

@@ -40,22 +40,39 @@ impl Drop for DefragGuard {
     }
 }
 
+/// A physical compaction that has failed, and is not retried before the next one.
+#[derive(Clone)]
+pub struct FailedCompaction {
+    pub to: Revision,
+    pub cause: String,
+}
+
+/// The channels on which the disk thread reports the ends of physical compactions.
+pub struct CompactionReports {
+    /// The revision up to which the store is physically compacted.
+    pub compacted: watch::Sender<i64>,
+    pub last_failure: watch::Sender<Option<FailedCompaction>>,
+}
+
 /// The handle through which request handlers reach the disk thread. Cheap to clone.
 #[derive(Clone)]
 pub struct DiskHandle {
     jobs: Sender<DiskJob>,
     /// The revision up to which the store is physically compacted.
     compacted: watch::Receiver<i64>,
+    last_failure: watch::Receiver<Option<FailedCompaction>>,
     /// The number of queued or running defragmentations.
     defragmenting: Arc<AtomicUsize>,
 }
 
 impl DiskHandle {
-    /// Returns the handle and the disk thread's ends: its job queue, and the sender that reports finished compactions.
-    pub fn with_queue() -> (Self, Receiver<DiskJob>, watch::Sender<i64>) {
+    /// Returns the handle and the disk thread's ends: its job queue, and the channels for its reports.
+    pub fn with_queue() -> (Self, Receiver<DiskJob>, CompactionReports) {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
         let (compacted_sender, compacted) = watch::channel(0);
-        (Self { jobs, compacted, defragmenting: Arc::default() }, queue, compacted_sender)
+        let (failure_sender, last_failure) = watch::channel(None);
+        let reports = CompactionReports { compacted: compacted_sender, last_failure: failure_sender };
+        (Self { jobs, compacted, last_failure, defragmenting: Arc::default() }, queue, reports)
     }
 
     /// Defragments the store while it serves.
@@ -81,8 +98,29 @@ impl DiskHandle {
     }
 
     /// Resolves once the store is physically compacted to this revision or a later one.
+    ///
+    /// # Errors
+    /// `Internal` if such a compaction has failed, and `Stopped` during shutdown.
     pub async fn wait_for_compaction(&self, revision: Revision) -> Result<(), Refusal> {
         let mut compacted = self.compacted.clone();
-        compacted.wait_for(|done| *done >= revision.0).await.map(drop).map_err(|_| Refusal::Stopped)
+        let mut last_failure = self.last_failure.clone();
+        loop {
+            if *compacted.borrow_and_update() >= revision.0 {
+                return Ok(());
+            }
+            if let Some(FailedCompaction { to, cause }) = &*last_failure.borrow_and_update()
+                && *to >= revision
+            {
+                return Err(Refusal::Internal(format!(
+                    "the history is compacted, but this member could not free its space; the next compaction retries \
+                     that: {cause}"
+                )));
+            }
+            let changed = tokio::select! {
+                changed = compacted.changed() => changed,
+                changed = last_failure.changed() => changed,
+            };
+            changed.map_err(|_| Refusal::Stopped)?;
+        }
     }
 }

@@ -26,13 +26,12 @@ use kuorum_store::mvcc::compaction::CompactionHash;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{Conversion, CurrentStore, Store};
 use kuorum_store::storage::StorageError;
-use tokio::sync::watch;
 
 use self::hashing::HashFacts;
 pub use self::reclaiming::reclaim_garbage;
 use self::reclaiming::{PassEnd, count_versions, defragment, facts_of};
 use self::rule::{Facts, Load};
-use crate::background::{DiskJob, checkpoint};
+use crate::background::{CompactionReports, DiskJob, FailedCompaction, checkpoint};
 
 /// How often the garbage, the quota and the free disk space are checked.
 const SPACE_POLL: Duration = Duration::from_secs(1);
@@ -71,7 +70,7 @@ pub struct DiskParts {
     pub snapshot_entries: u64,
     /// Closed when the node stops.
     pub stop: Receiver<()>,
-    pub compacted: watch::Sender<i64>,
+    pub reports: CompactionReports,
     /// Pause between two batches of a compaction (etcd: --compaction-sleep-interval).
     pub compaction_pause: Duration,
 }
@@ -170,7 +169,7 @@ struct Failure {
 
 impl Reclaimer<'_> {
     fn compact(&mut self, to: Revision) {
-        if to.0 > *self.parts.compacted.borrow() {
+        if to.0 > *self.parts.reports.compacted.borrow() {
             self.compaction = Some(to);
             let last_unix_ms = std::mem::replace(&mut self.compacted_unix_ms, clock::unix_ms());
             self.is_first_of_hour = hashing::is_first_of_hour(last_unix_ms, self.compacted_unix_ms);
@@ -207,7 +206,7 @@ impl Reclaimer<'_> {
     fn report_compaction(&mut self) {
         self.parts.sizes.set_store_sizes(self.parts.store.get().sizes());
         if let Some(to) = self.compaction.take() {
-            self.parts.compacted.send_replace(to.0);
+            self.parts.reports.compacted.send_replace(to.0);
         }
     }
 
@@ -285,6 +284,7 @@ impl Reclaimer<'_> {
                 Err(error @ StorageError::NoSpace { .. }) => return Err(error),
                 Err(error) => {
                     error!("compaction failed; the next compaction retries it", error = error.to_string());
+                    parts.reports.last_failure.send_replace(Some(FailedCompaction { to, cause: error.to_string() }));
                     self.compaction = None;
                     return Err(error);
                 }

@@ -4,7 +4,8 @@
 //! values that were superseded at or below its revision. That is the rule of [`super::filter`].
 //!
 //! The ledger is only in memory, and may lack any value: those of an earlier process, those of a repair, and those
-//! beyond its bound. Such a value is not freed before a scan, which also fills the ledger anew.
+//! beyond its bound. Such a value is not freed before a scan, which also fills the ledger anew. A scan that meets two
+//! pointers to one address, as after a loss of value files, leaves it empty: the end of one would free the other.
 
 use parking_lot::Mutex;
 
@@ -138,7 +139,7 @@ impl ValueLedger {
         (id, value): (ChangeId, ValueSpan),
         end: Option<Supersession>,
     ) {
-        if value.address + u64::from(value.bytes) > scanned.scanned_below || scanned.len() >= self.entries_max / 2 {
+        if value.end() > scanned.scanned_below || scanned.len() >= self.entries_max / 2 {
             return;
         }
         match end {

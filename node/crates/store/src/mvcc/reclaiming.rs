@@ -172,8 +172,5 @@ impl Store {
 
 /// Whether any two of these pointers, which are sorted, share an address.
 fn has_overlap(pointers: &[Pointer]) -> bool {
-    pointers.windows(2).any(|pair| {
-        let (first, second) = (pair[0].span(), pair[1].span());
-        first.address + u64::from(first.bytes) > second.address
-    })
+    pointers.windows(2).any(|pair| pair[0].span().end() > pair[1].span().address)
 }

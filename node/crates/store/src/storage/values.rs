@@ -146,7 +146,7 @@ pub(crate) fn has_pointer(record: &[u8]) -> bool {
 }
 
 impl ValueSpan {
-    fn end(self) -> u64 {
+    pub(crate) fn end(self) -> u64 {
         self.address + u64::from(self.bytes)
     }
 }

@@ -3,6 +3,7 @@
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::etcdserverpb::request_op::Request::{RequestDeleteRange, RequestPut};
 use kuorum_tests::client::Client;
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
@@ -69,6 +70,67 @@ async fn garbage_in_value_files_does_not_stop_writes() {
 #[ignore = "slow"]
 async fn garbage_in_tables_does_not_stop_writes() {
     check_writes_up_to_quota(1_500).await;
+}
+
+const SMALL_QUOTA: &str = "--quota-backend-bytes=4194304";
+/// Values of this size take 2.4% of the small quota each.
+const LARGE_VALUE_BYTES: usize = 100_000;
+
+/// Fills 72% of the small quota, deletes it all, and compacts without waiting for the removal.
+async fn leave_compaction_running(client: &mut Client, random: &mut Random) {
+    for number in 0..30 {
+        client.kv.put(kv::put(key(number), random.bytes(LARGE_VALUE_BYTES))).await.unwrap();
+    }
+    client.commit([delete(0, 30)]).await;
+    let revision = client.put("later", "").await.unwrap();
+    client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_put_at_the_quota_waits_for_a_running_compaction() {
+    // The compaction pauses 60 times. The election timeout makes the request timeout long.
+    let flags =
+        [SMALL_QUOTA, "--compaction-batch-limit=1", "--compaction-sleep-interval=40ms", "--election-timeout=9000"];
+    let member = Member::started(&Subject::kuorum(), &flags).await;
+    let (mut client, mut random) = (member.client(), Random::new(1));
+    leave_compaction_running(&mut client, &mut random).await;
+
+    let mut count = 0;
+    let refusal = loop {
+        match client.kv.put(kv::put(key(count), random.bytes(LARGE_VALUE_BYTES))).await {
+            Ok(_) => count += 1,
+            Err(refusal) => break refusal,
+        }
+        assert!(count < 42, "the quota is not enforced");
+    };
+    assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+    assert!(count >= 38, "only {count} values fit");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_is_behind_with_a_compaction_does_not_stop_the_others() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &[SMALL_QUOTA]);
+    cluster.members[2].flags.extend(["--compaction-batch-limit=1", "--compaction-sleep-interval=1h"].map(String::from));
+    cluster.start().await;
+    let (mut client, mut random) = (cluster.client(0), Random::new(1));
+    leave_compaction_running(&mut client, &mut random).await;
+    for number in 0..20 {
+        client.kv.put(kv::put(key(number), random.bytes(LARGE_VALUE_BYTES))).await.unwrap();
+    }
+
+    let slow = cluster.client(2);
+    eventually!(slow.status().await.db_size_in_use > 4 << 20, "the slow member does not seem to be full");
+    let waiting = tokio::spawn(async move { slow.put("waits", "").await });
+    // Meanwhile that member checks its quota once a second, since it sees puts.
+    while !waiting.is_finished() {
+        client.put("goes-on", "").await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    assert_eq!(waiting.await.unwrap().unwrap_err().message(), "etcdserver: request timed out");
+    cluster.members[2].wait_for_log("writes wait at the quota");
+    client.put("goes-on", "").await.unwrap();
 }
 
 #[tokio::test]

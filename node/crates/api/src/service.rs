@@ -50,6 +50,7 @@ pub mod peer_rpc;
 pub mod plugin;
 mod plugin_health;
 pub mod quota;
+mod quota_alarm;
 pub mod range_encoding;
 pub(crate) mod range_stream;
 mod reads;

@@ -9,6 +9,7 @@
 
 mod checkpoint;
 pub mod disk;
+mod final_size;
 pub mod scheduler;
 pub mod scrub;
 pub mod space;
@@ -19,8 +20,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_state::refusal::Refusal;
+use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
 use tokio::sync::{oneshot, watch};
+
+use self::final_size::SizeFacts;
 
 /// How many defragmentations may wait for the disk thread. Further ones are refused.
 const JOBS_MAX: usize = 16;
@@ -52,6 +56,8 @@ pub struct CompactionReports {
     /// The revision up to which the store is physically compacted.
     pub compacted: watch::Sender<i64>,
     pub last_failure: watch::Sender<Option<FailedCompaction>>,
+    /// Whether the thread has failed to free space, and rests until a retry.
+    pub is_stalled: watch::Sender<bool>,
 }
 
 /// The handle through which request handlers reach the disk thread. Cheap to clone.
@@ -61,6 +67,7 @@ pub struct DiskHandle {
     /// The revision up to which the store is physically compacted.
     compacted: watch::Receiver<i64>,
     last_failure: watch::Receiver<Option<FailedCompaction>>,
+    is_stalled: watch::Receiver<bool>,
     /// The number of queued or running defragmentations.
     defragmenting: Arc<AtomicUsize>,
 }
@@ -71,8 +78,10 @@ impl DiskHandle {
         let (jobs, queue) = crossbeam_channel::bounded(JOBS_MAX);
         let (compacted_sender, compacted) = watch::channel(0);
         let (failure_sender, last_failure) = watch::channel(None);
-        let reports = CompactionReports { compacted: compacted_sender, last_failure: failure_sender };
-        (Self { jobs, compacted, last_failure, defragmenting: Arc::default() }, queue, reports)
+        let (stall_sender, is_stalled) = watch::channel(false);
+        let reports =
+            CompactionReports { compacted: compacted_sender, last_failure: failure_sender, is_stalled: stall_sender };
+        (Self { jobs, compacted, last_failure, is_stalled, defragmenting: Arc::default() }, queue, reports)
     }
 
     /// Defragments the store while it serves.
@@ -95,6 +104,19 @@ impl DiskHandle {
     /// The revision up to which the store is physically compacted.
     pub fn compacted(&self) -> watch::Receiver<i64> {
         self.compacted.clone()
+    }
+
+    /// Whether the size of the store is final, and does not just wait for the disk thread to count garbage.
+    pub fn has_final_size(&self, store: &Store) -> bool {
+        let finished = Revision(*self.compacted.borrow());
+        let failed = self.last_failure.borrow().as_ref().map(|failure| failure.to);
+        let facts = SizeFacts {
+            compacted: store.compacted(),
+            handled: failed.map_or(finished, |failed| failed.max(finished)),
+            is_scanned: store.garbage().unscanned.is_some(),
+            is_stalled: *self.is_stalled.borrow(),
+        };
+        facts.is_final()
     }
 
     /// Resolves once the store is physically compacted to this revision or a later one.

@@ -19,6 +19,7 @@ use kuorum_proto::kuorum::v1::{
     TimelineMark, plugin_command, quota_command,
 };
 use kuorum_proto::membershippb::ClusterMemberAttrSetRequest;
+use kuorum_store::mvcc::StoreSizes;
 use kuorum_store::mvcc::query::RangeQuery;
 use kuorum_wal::EntryKind;
 use prost::Message;
@@ -333,6 +334,11 @@ impl Admitter {
         (self.disk_usage.counted_bytes(), self.quota_bytes().unwrap_or(0))
     }
 
+    /// Replaces the last known size of the store.
+    pub fn set_store_sizes(&self, sizes: StoreSizes) {
+        self.disk_usage.set_store_sizes(sizes);
+    }
+
     /// The size of the store past which writes are refused. `None` when the quota is off.
     pub fn quota_bytes(&self) -> Option<u64> {
         self.quota.effective_bytes(self.limits.quota_bytes)
@@ -468,9 +474,9 @@ mod tests {
         let sizes = space::DiskUsage::default();
         let admitter = Admitter::new(limits, sizes.clone(), space::FreeSpace::default(), &PluginRegistry::default());
         let put = WriteRequest::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
-        sizes.set_store_sizes(kuorum_store::mvcc::StoreSizes { allocated_bytes: 10_000, in_use_bytes: 9_500 });
+        sizes.set_store_sizes(StoreSizes { allocated_bytes: 10_000, in_use_bytes: 9_500 });
         assert_eq!(admitter.check(put.clone()).err(), Some(Refusal::NoSpace));
-        sizes.set_store_sizes(kuorum_store::mvcc::StoreSizes { allocated_bytes: 12_000, in_use_bytes: 9_000 });
+        sizes.set_store_sizes(StoreSizes { allocated_bytes: 12_000, in_use_bytes: 9_000 });
         assert!(admitter.check(put).is_ok());
     }
 }

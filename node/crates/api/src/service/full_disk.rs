@@ -18,7 +18,7 @@ use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::KeyRange;
 
-use super::{Node, Result, alarms, member_space};
+use super::{Node, Result, alarms, member_space, quota_alarm};
 
 /// How often a member checks whether its full disk affects the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,19 +70,19 @@ pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
     if keys > keys_max { Err(Refusal::DeleteTooLarge { keys, keys_max }) } else { Ok(()) }
 }
 
-/// Passes on the result of an admission check. As in etcd, a refusal for lack of space first raises the alarm, so that
-/// the refused client finds it raised.
-pub(super) async fn alarm_if_full<T>(node: &Arc<Node>, checked: Result<T>) -> Result<T> {
-    match checked {
-        Err(Refusal::NoSpace) => Box::pin(raise_quota_alarm(node)).await?,
-        Err(Refusal::DiskFull)
-            if !node.alarms.no_space()
-                && node.admitter.may_query_peers()
-                && Box::pin(VoterDisks::collect(node)).await.lacks_quorum(false) =>
-        {
-            Box::pin(raise_disk_alarm(node)).await?;
-        }
-        _ => {}
+/// Handles the refusal of an admission check, and passes on one that has nothing to do with space. As in etcd, a
+/// refusal for lack of space first raises the alarm. At the quota, `check` may still [pass later](quota_alarm).
+pub(super) async fn on_refusal<T>(node: &Arc<Node>, refusal: Refusal, check: impl Fn() -> Result<T>) -> Result<T> {
+    let checked = match refusal {
+        Refusal::NoSpace => quota_alarm::wait_or_raise(node, check).await,
+        refusal => Err(refusal),
+    };
+    if matches!(checked, Err(Refusal::DiskFull))
+        && !node.alarms.no_space()
+        && node.admitter.may_query_peers()
+        && VoterDisks::collect(node).await.lacks_quorum(false)
+    {
+        raise_disk_alarm(node).await?;
     }
     checked
 }
@@ -96,9 +96,8 @@ pub(crate) async fn monitor(node: Arc<Node>) {
         // The next check retries after a failure.
         alarms::clear_ended(&node).await.ok();
         let before = std::mem::replace(&mut puts, metrics::get().recent.puts());
-        if puts != before && node.admitter.is_over_quota() {
-            // Clients may write through members that are below the quota, and this store would keep growing.
-            raise_quota_alarm(&node).await.ok();
+        if puts != before {
+            quota_alarm::raise_if_reached(&node).await;
         }
         let has_recovered = node.alarms.has_low_disks() && VoterDisks::collect(&node).await.has_recovered();
         recovered = if has_recovered { recovered + 1 } else { 0 };
@@ -139,19 +138,6 @@ async fn transfer_leadership(node: &Node, others: &[MemberId]) -> bool {
         }
     }
     false
-}
-
-async fn raise_quota_alarm(node: &Node) -> Result<()> {
-    // `status` warns of a standby that is over its quota. It must not stop the writes of the voters.
-    let is_standby = node.is_learner() && node.own.state.get().standby.is_some();
-    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() || is_standby {
-        return Ok(());
-    }
-    let Some(quota_bytes) = node.admitter.quota_bytes() else { return Ok(()) };
-    let alarm = alarms::no_space(node, AlarmAction::Activate, node.header_fields.member_id.0)?;
-    node.consensus.propose(alarm.with_reached_quota(quota_bytes)).await?;
-    warn!("raised the NOSPACE alarm at the quota; `kuorum status` says what to do", "quota-bytes" = quota_bytes);
-    Ok(())
 }
 
 async fn raise_disk_alarm(node: &Node) -> Result<()> {

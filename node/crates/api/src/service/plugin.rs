@@ -223,7 +223,11 @@ fn find_plugin(node: &Node, name: &str) -> Result<Plugin> {
 
 /// Proposes a change. Returns its outcome and the resulting policy epoch.
 async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>) -> Result<(ChangeOutcome, u64)> {
-    let command = full_disk::alarm_if_full(node, node.admitter.plugin(change, history)).await?;
+    let admit = || node.admitter.plugin(change.clone(), history.clone());
+    let command = match admit() {
+        Ok(command) => command,
+        Err(refusal) => full_disk::on_refusal(node, refusal, admit).await?,
+    };
     match node.consensus.propose(command).await? {
         Reply::Plugin(outcome, epoch) => Ok((outcome, epoch)),
         other => Err(unexpected("a change of the plugins", &other)),

@@ -144,12 +144,15 @@ async fn propose_once(
     write: &WriteRequest,
     retries: &AdmissionRetries,
 ) -> ProposalResult {
-    let checked = node.admitter.check(write.clone());
-    if let Err(Refusal::NoSpace | Refusal::DiskFull) = checked {
-        // An unauthorized write must not raise an alarm.
-        authorization::permit_write(node, caller, write).await?;
-    }
-    let checked = full_disk::alarm_if_full(node, checked).await?;
+    let check = || node.admitter.check(write.clone());
+    let checked = match check() {
+        Err(refusal @ (Refusal::NoSpace | Refusal::DiskFull)) => {
+            // An unauthorized write must not raise an alarm.
+            authorization::permit_write(node, caller, write).await?;
+            Box::pin(full_disk::on_refusal(node, refusal, check)).await?
+        }
+        checked => checked?,
+    };
     let permit = authorization::permit_write(node, caller, write).await?;
     quota::check_limits(node, write).await?;
     full_disk::check_deletes(node, write)?;
@@ -169,7 +172,13 @@ async fn propose_once(
     if !stamp.lease_ttls.is_empty() {
         node.members.level().require(Feature::LeaseTtls)?;
     }
-    let admitted = full_disk::alarm_if_full(node, node.admitter.admit(checked, stamp)).await?;
+    let admitted = match node.admitter.admit(checked, stamp.clone()) {
+        Ok(admitted) => admitted,
+        Err(refusal) => {
+            let admit = || node.admitter.admit(check()?, stamp.clone());
+            Box::pin(full_disk::on_refusal(node, refusal, admit)).await?
+        }
+    };
     let write_permit = node.large_writes.acquire(admitted.request_bytes(), retries.deadline).await?;
     // Users may have changed while a large write waited.
     let permit = if write_permit.is_some() { authorization::permit_write(node, caller, write).await? } else { permit };

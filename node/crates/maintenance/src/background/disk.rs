@@ -92,8 +92,8 @@ pub fn start(parts: DiskParts) -> std::io::Result<JoinHandle<()>> {
     })
 }
 
-/// A process knows no garbage until it has scanned the store. Near the quota, that must precede the first write, which
-/// would raise NOSPACE.
+/// A process knows no garbage until it has scanned the store. Near the quota, writes would wait for that scan, and might
+/// time out, while the other members could take them.
 fn measure_near_quota(parts: &DiskParts) {
     let store = parts.store.get();
     if facts_of(&store, parts.admitter.quota_bytes(), Load::Idle).may_count_garbage_against_quota() {
@@ -214,7 +214,10 @@ impl Reclaimer<'_> {
         let store = self.parts.store.get();
         let revision = store.revision();
         let has_steps = || !rule::due_steps(&observe(self.parts, &store, self.seen_revision)).is_empty();
+        // A Raft snapshot has brought another store, so what was found out about the last one no longer holds.
+        let is_new_store = store.garbage().unscanned.is_none() && !*self.parts.reports.is_stalled.borrow();
         let is_due = match self.failure {
+            _ if is_new_store => true,
             Some(Failure { needed_bytes: Some(bytes), since, pause }) => {
                 since.elapsed() >= pause || store.check_free_space(bytes).is_ok()
             }
@@ -231,7 +234,9 @@ impl Reclaimer<'_> {
         // Work that nobody has asked for leaves the ballast alone: the program that fills the disk may still run.
         let is_requested = self.compaction.is_some() || extent == Reclaim::All;
         let (started, _claim) = (Stopwatch::start(), is_requested.then(ballast::claim));
+        self.parts.reports.is_stalled.send_replace(false);
         let outcome = self.reclaim(extent);
+        self.parts.reports.is_stalled.send_replace(outcome.is_err());
         // The quota check sees the freed space before the operator gets the response.
         self.parts.sizes.set_store_sizes(self.parts.store.get().sizes());
         let was_waiting = self.failure.take().is_some_and(|failure| failure.needed_bytes.is_some());

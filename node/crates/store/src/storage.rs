@@ -339,6 +339,19 @@ impl Storage {
         self.fjall().map_or(Ok(()), |engine| engine.set_layout(layout))
     }
 
+    /// Commits a batch that moves values of this size from the trees to value files. The size of the store stays.
+    pub(crate) fn commit_moved_values(&self, batch: WriteBatch, value_bytes: u64) -> Result<(), StorageError> {
+        let Some(engine) = self.fjall() else { return batch.commit() };
+        // Before the commit, or a measurement in between would count the values twice.
+        engine.values.copied_bytes.fetch_add(value_bytes, Ordering::Relaxed);
+        let mut stored_bytes = 0;
+        let committed = batch.commit_with(|_, span| stored_bytes += u64::from(span.bytes));
+        // The values may have been compressed.
+        engine.values.copied_bytes.fetch_add(stored_bytes, Ordering::Relaxed);
+        engine.values.copied_bytes.fetch_sub(value_bytes, Ordering::Relaxed);
+        committed
+    }
+
     /// The size from which new values go to value files, if the layout has them.
     pub(crate) fn value_threshold_bytes(&self) -> usize {
         self.fjall().map_or(LARGE_BYTES, |engine| engine.values.threshold_bytes.load(Ordering::Relaxed))

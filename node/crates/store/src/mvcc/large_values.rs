@@ -112,7 +112,7 @@ impl Store {
             if storage.layout() == Layout::Apart {
                 storage.set_layout(Layout::Converting)?;
             }
-            batch.commit()?;
+            storage.commit_moved_values(batch, moved_bytes)?;
         }
         if last.is_some() {
             cursor.last = last;

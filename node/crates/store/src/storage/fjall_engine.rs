@@ -352,7 +352,11 @@ impl FjallEngine {
         match self.values.layout() {
             // The buffers and trees still have the values that were moved. Counting them twice could raise a NOSPACE
             // alarm.
-            Layout::Converting => (buffered + trees.table_bytes).max(value_files.bytes()),
+            Layout::Converting => {
+                let new_bytes = value_files.bytes().saturating_sub(self.values.copied_bytes.load(Ordering::Relaxed));
+                // Merges drop the moved values from the trees.
+                (buffered + trees.table_bytes + new_bytes).max(value_files.bytes())
+            }
             Layout::Inline | Layout::Apart | Layout::Converted => buffered + trees.table_bytes + value_files.bytes(),
         }
     }

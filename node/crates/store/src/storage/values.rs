@@ -119,6 +119,8 @@ pub(super) struct ValueDir {
     layout: RwLock<Layout>,
     /// The bytes of the [`ValueThreshold`].
     pub(super) threshold_bytes: AtomicUsize,
+    /// The bytes of the files that a conversion may have copied from the trees. After a restart, that is all of them.
+    pub(super) copied_bytes: AtomicU64,
     /// Open files, by their paths.
     open: Cache<Arc<Path>, Arc<File>>,
     /// The number of the last copy that garbage collection has made.
@@ -232,6 +234,7 @@ impl ValueDir {
             file_bytes: limits.value_file_bytes,
             layout: RwLock::new(layout),
             threshold_bytes: AtomicUsize::new(LARGE_BYTES),
+            copied_bytes: AtomicU64::new(if layout == Layout::Converting { files.bytes() } else { 0 }),
             open: Cache::new(files_max),
             // The time keeps the name of a lost copy from being used again. Somebody may put that file back.
             generation: AtomicU64::new(generation.max(clock::unix_ms())),

@@ -352,6 +352,21 @@ fn a_conversion_changes_no_answer_and_never_counts_a_value_twice() {
 }
 
 #[test]
+fn values_that_are_written_during_a_conversion_count_at_once() {
+    let mut test = TestStore::new(false);
+    test.store.persist().unwrap();
+    for round in 1..=2 {
+        assert_eq!(test.store.convert_values().unwrap(), Conversion::Moving);
+        let before = test.store.sizes().allocated_bytes;
+        (round * KEYS..round * KEYS + KEYS / 4).for_each(|key| test.put(key));
+        let added = test.store.sizes().allocated_bytes - before;
+        assert!((LIVE_BYTES * 20 / 100..LIVE_BYTES * 27 / 100).contains(&added), "{added} bytes in round {round}");
+        test.store.persist().unwrap();
+        test = test.reopen(|_| ());
+    }
+}
+
+#[test]
 fn a_conversion_counts_values_in_the_write_buffer_once() {
     let mut test = TestStore::new(false);
     test.store.persist().unwrap();

@@ -135,6 +135,29 @@ async fn a_member_that_is_behind_with_a_compaction_does_not_stop_the_others() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_member_near_its_quota_skips_to_the_newest_of_its_queued_compactions() {
+    const COMPACTIONS: usize = 12;
+    let flags = [SMALL_QUOTA, "--compaction-batch-limit=1", "--compaction-sleep-interval=40ms"];
+    let member = Member::started(&Subject::kuorum(), &flags).await;
+    let (mut client, mut random) = (member.client(), Random::new(1));
+    for number in 0..34 {
+        client.kv.put(kv::put(key(number), random.bytes(LARGE_VALUE_BYTES))).await.unwrap();
+    }
+    // The first compaction pauses 120 times for these keys, and the others queue up behind it.
+    client.commit((100..160).map(|number| RequestPut(kv::put(key(number), "")))).await;
+    client.commit([delete(100, 160)]).await;
+    for _ in 1..COMPACTIONS {
+        let revision = client.put("later", "").await.unwrap();
+        client.kv.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
+    }
+    compact(&mut client).await;
+
+    let finished = member.log().matches("finished scheduled compaction").count();
+    assert!((1..COMPACTIONS).contains(&finished), "{finished} compactions have run");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn the_records_of_a_mass_delete_go_without_a_defragmentation() {
     const KEYS: usize = 40_000;
     let member = Member::started(&Subject::kuorum(), &[]).await;

@@ -168,7 +168,13 @@ struct Failure {
 }
 
 impl Reclaimer<'_> {
-    fn compact(&mut self, to: Revision) {
+    fn compact(&mut self, mut to: Revision) {
+        // The history of queued compactions counts against the quota. One at a time, a member might never catch up with
+        // them. The newest removes it all, and only the hashes of the others are lost.
+        if facts_of(&self.parts.store.get(), self.parts.admitter.quota_bytes(), Load::Idle).is_short_of_space() {
+            let queue = self.parts.compactions.due();
+            to = queue.try_iter().take(queue.len()).fold(to, Revision::max);
+        }
         if to.0 > *self.parts.reports.compacted.borrow() {
             self.compaction = Some(to);
             let last_unix_ms = std::mem::replace(&mut self.compacted_unix_ms, clock::unix_ms());

@@ -79,6 +79,7 @@ pub fn run(config: Config) -> Result<()> {
 /// are bound and the data directory is verified to be this member's.
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
     serve(&config, options).or_else(|error| {
+        restart::wait_if_under_way();
         let Removed(reason) = error.downcast()?;
         warn!(REMOVAL_TEXT, reason = reason);
         signals::report_ready();
@@ -294,6 +295,7 @@ fn log_startup(config: &Config) {
 /// Aborts the process on any panic, since the thread's invariants no longer hold.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
+        restart::wait_if_under_way();
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let what = panic.payload_as_str().unwrap_or("no message");
         start::exit_if_opening(what);
@@ -402,6 +404,11 @@ fn start_metrics(config: &Config, data: &DataDir) {
     for (name, stage, is_on) in config.gates.list() {
         metrics::get().set_feature_gate(name, stage, is_on);
     }
+}
+
+fn exit_without_thread(error: &std::io::Error) -> ! {
+    restart::wait_if_under_way();
+    kuorum_base::fatal!("a thread can't be started", error = error.to_string())
 }
 
 fn join(thread: JoinHandle<()>) {

@@ -240,7 +240,7 @@ fn publish_attributes(
     };
     let thread = match std::thread::Builder::new().name("publish".into()).spawn(publish) {
         Ok(thread) => thread,
-        Err(error) => fatal!("a thread can't be started", error = error.to_string()),
+        Err(error) => super::exit_without_thread(&error),
     };
     // A lone member serves before its start goes on. After a crash, the replay of its WAL may still add other members,
     // and then it may wait for a quorum for ever.

@@ -47,7 +47,7 @@ pub(super) fn raise_level(node: &Arc<Node>) {
         }
     };
     if let Err(error) = std::thread::Builder::new().name("bootstrap".into()).spawn(retry) {
-        fatal!("a thread can't be started", error = error.to_string());
+        super::exit_without_thread(&error);
     }
 }
 

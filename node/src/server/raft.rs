@@ -10,7 +10,7 @@ use kuorum_api::service::peer_rpc::PeerRpcs;
 use kuorum_base::clock::unix_ms;
 use kuorum_base::inbox::Inbox;
 use kuorum_base::machine;
-use kuorum_base::{fatal, info, warn};
+use kuorum_base::{info, warn};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{MemberDir, known_peers};
 use kuorum_lifecycle::membership::{Exits, MembershipWatch};
@@ -201,7 +201,7 @@ pub(super) fn members_changed(config: &Config, handles: &SharedHandles) -> Box<d
     known_peers::record(&dir, &members, own);
     let changed = move || {
         if let Err(error) = peers.sync_members() {
-            fatal!("a thread can't be started", error = error.to_string());
+            super::exit_without_thread(&error);
         }
         known_peers::record(&dir, &members, own);
         membership.history();

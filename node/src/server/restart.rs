@@ -12,10 +12,14 @@ use kuorum_base::child::OWN_BINARY;
 use kuorum_base::{fatal, logging};
 use kuorum_config::Config;
 use kuorum_lifecycle::dir::{Marker, MemberDir};
+use parking_lot::Mutex;
 
 use super::signals;
 
 const EXITS: &str = "the member can't restart by itself, and exits; start it again";
+
+/// Held during `exec`.
+static EXEC: Mutex<()> = Mutex::new(());
 
 pub(super) fn in_place(config: &Config) -> ! {
     logging::flush();
@@ -28,8 +32,19 @@ pub(super) fn in_place(config: &Config) -> ! {
     // The path gives the process its name. It is gone if the binary was replaced.
     let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| OWN_BINARY.into());
     let mut arguments = env::args_os();
-    let error = Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec();
+    let mut command = Command::new(program);
+    command.arg0(arguments.next().unwrap_or_default()).args(arguments);
+    let error = {
+        let _under_way = EXEC.lock();
+        command.exec()
+    };
     fatal!(EXITS, error = error.to_string())
+}
+
+/// Call it before a failure ends the process. Linux refuses new threads with `EAGAIN` while `exec` is under way, so the
+/// restart itself may have caused the failure. This does not return then, unless `exec` fails.
+pub(super) fn wait_if_under_way() {
+    drop(EXEC.lock());
 }
 
 /// A configuration file may have been edited, and a program that embeds the server has arguments of its own.

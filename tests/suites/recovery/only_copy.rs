@@ -228,6 +228,55 @@ async fn a_dropped_member_is_rebuilt_as_advised_while_the_other_one_runs() {
     settles(&cluster, 2).await;
 }
 
+/// Slows down the start of threads, and stretches the time in which Linux refuses them because of an `exec`.
+const SLOW_EXEC: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <stdlib.h>
+#include <unistd.h>
+
+static _Atomic int is_in_exec;
+
+int execvp(const char *file, char *const arguments[]) {
+    is_in_exec = 1;
+    close(creat(getenv("HAS_RESTARTED"), 0600));
+    sleep(1);
+    unsetenv("LD_PRELOAD");
+    int (*next)(const char *, char *const[]) = dlsym(RTLD_NEXT, "execvp");
+    return next(file, arguments);
+}
+
+int pthread_create(void *thread, const void *attributes, void *start, void *argument) {
+    if (gettid() == getpid()) usleep(100000);
+    if (is_in_exec) return EAGAIN;
+    int (*next)(void *, const void *, void *, void *) = dlsym(RTLD_NEXT, "pthread_create");
+    return next(thread, attributes, start, argument);
+}
+"#;
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_is_excluded_while_it_starts_its_threads_waits_with_its_data() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &[]).await;
+    cluster.client(0).put_for_sure(kv::put("k", "v")).await;
+    cluster.kill();
+    cluster.members[0].flags.push(FORCE.to_owned());
+    cluster.members[0].start_ready().await;
+
+    let dropped = &mut cluster.members[1];
+    let has_restarted = dropped.home().join("has-restarted");
+    dropped.preload(&files::compile_library(dropped.home(), SLOW_EXEC), "HAS_RESTARTED", &has_restarted);
+    dropped.start();
+    eventually!(
+        !dropped.is_running() || dropped.log().contains("so it stays out of Raft"),
+        "the member is not excluded"
+    );
+    assert!(dropped.is_running(), "{}", dropped.log_tail());
+    assert!(has_restarted.exists());
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_was_restored_alone_reports_the_quorum_of_its_former_peers() {

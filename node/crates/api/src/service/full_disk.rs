@@ -17,6 +17,7 @@ use kuorum_state::alarm::LOW_DISKS;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_range::KeyRange;
+use tokio::time::Instant;
 
 use super::{Node, Result, alarms, member_space, quota_alarm};
 
@@ -72,9 +73,14 @@ pub(super) fn check_deletes(node: &Node, write: &WriteRequest) -> Result<()> {
 
 /// Handles the refusal of an admission check, and passes on one that has nothing to do with space. As in etcd, a
 /// refusal for lack of space first raises the alarm. At the quota, `check` may still [pass later](quota_alarm).
-pub(super) async fn on_refusal<T>(node: &Arc<Node>, refusal: Refusal, check: impl Fn() -> Result<T>) -> Result<T> {
+pub(super) async fn on_refusal<T>(
+    node: &Arc<Node>,
+    refusal: Refusal,
+    deadline: Instant,
+    check: impl Fn() -> Result<T>,
+) -> Result<T> {
     let checked = match refusal {
-        Refusal::NoSpace => quota_alarm::wait_or_raise(node, check).await,
+        Refusal::NoSpace => quota_alarm::wait_or_raise(node, deadline, check).await,
         refusal => Err(refusal),
     };
     if matches!(checked, Err(Refusal::DiskFull))

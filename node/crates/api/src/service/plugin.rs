@@ -226,7 +226,9 @@ async fn propose(node: &Arc<Node>, change: Change, history: Option<PluginChange>
     let admit = || node.admitter.plugin(change.clone(), history.clone());
     let command = match admit() {
         Ok(command) => command,
-        Err(refusal) => full_disk::on_refusal(node, refusal, admit).await?,
+        Err(refusal) => {
+            full_disk::on_refusal(node, refusal, tokio::time::Instant::now() + node.request_timeout, admit).await?
+        }
     };
     match node.consensus.propose(command).await? {
         Reply::Plugin(outcome, epoch) => Ok((outcome, epoch)),

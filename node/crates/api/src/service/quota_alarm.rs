@@ -6,10 +6,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kuorum_base::clock::{Stopwatch, unix_ms};
+use kuorum_base::clock::unix_ms;
 use kuorum_base::warn;
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_state::refusal::Refusal;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Node, Result, alarms};
 
@@ -23,14 +24,13 @@ static LOGGED_MINUTE: AtomicU64 = AtomicU64::new(0);
 /// stands, the alarm is raised first, as in etcd, so that the refused client finds it raised.
 ///
 /// # Errors
-/// Those of `check`, and `Timeout` if the size stays provisional.
-pub(super) async fn wait_or_raise<T>(node: &Node, check: impl Fn() -> Result<T>) -> Result<T> {
-    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() {
+/// Those of `check`, and `Timeout` if the size is still provisional at the deadline.
+pub(super) async fn wait_or_raise<T>(node: &Node, deadline: Instant, check: impl Fn() -> Result<T>) -> Result<T> {
+    if !can_raise(node) {
         return Err(Refusal::NoSpace);
     }
-    let waited = Stopwatch::start();
     // The entries that this member lacks may free space, or raise the quota.
-    node.consensus.read_barrier().await?;
+    timeout_at(deadline, node.consensus.read_barrier()).await.unwrap_or(Err(Refusal::Timeout))?;
     loop {
         let is_final = has_final_size(node);
         if is_final {
@@ -42,7 +42,7 @@ pub(super) async fn wait_or_raise<T>(node: &Node, check: impl Fn() -> Result<T>)
             Err(Refusal::NoSpace) => log_wait(),
             checked => return checked,
         }
-        if waited.elapsed() >= node.request_timeout {
+        if Instant::now() >= deadline {
             return Err(Refusal::Timeout);
         }
         tokio::time::sleep(WAIT_POLL).await;
@@ -57,8 +57,13 @@ pub(super) async fn raise_if_reached(node: &Node) {
     let check = || if node.admitter.is_over_quota() { Err(Refusal::NoSpace) } else { Ok(()) };
     if check().is_err() && has_final_size(node) {
         // The caller's next round retries after a failure.
-        wait_or_raise(node, check).await.ok();
+        wait_or_raise(node, Instant::now() + node.request_timeout, check).await.ok();
     }
+}
+
+/// False if a lasting alarm is raised already, or the WAL can't take one.
+fn can_raise(node: &Node) -> bool {
+    !node.alarms.has_lasting_no_space() && node.admitter.can_raise_alarms()
 }
 
 fn has_final_size(node: &Node) -> bool {
@@ -75,7 +80,7 @@ fn log_wait() {
 async fn raise(node: &Node) -> Result<()> {
     // `status` warns of a standby that is over its quota. It must not stop the writes of the voters.
     let is_standby = node.is_learner() && node.own.state.get().standby.is_some();
-    if node.alarms.has_lasting_no_space() || !node.admitter.can_raise_alarms() || is_standby {
+    if !can_raise(node) || is_standby {
         return Ok(());
     }
     let Some(quota_bytes) = node.admitter.quota_bytes() else { return Ok(()) };

@@ -149,7 +149,7 @@ async fn propose_once(
         Err(refusal @ (Refusal::NoSpace | Refusal::DiskFull)) => {
             // An unauthorized write must not raise an alarm.
             authorization::permit_write(node, caller, write).await?;
-            Box::pin(full_disk::on_refusal(node, refusal, check)).await?
+            Box::pin(full_disk::on_refusal(node, refusal, retries.deadline, check)).await?
         }
         checked => checked?,
     };
@@ -176,7 +176,7 @@ async fn propose_once(
         Ok(admitted) => admitted,
         Err(refusal) => {
             let admit = || node.admitter.admit(check()?, stamp.clone());
-            Box::pin(full_disk::on_refusal(node, refusal, admit)).await?
+            Box::pin(full_disk::on_refusal(node, refusal, retries.deadline, admit)).await?
         }
     };
     let write_permit = node.large_writes.acquire(admitted.request_bytes(), retries.deadline).await?;

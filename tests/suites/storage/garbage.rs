@@ -76,6 +76,23 @@ const SMALL_QUOTA: &str = "--quota-backend-bytes=4194304";
 /// Values of this size take 2.4% of the small quota each.
 const LARGE_VALUE_BYTES: usize = 100_000;
 
+/// The size of a store is only a lower bound during a conversion, so a new store must not need one.
+#[tokio::test]
+async fn a_new_member_has_value_files_before_it_serves() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    member.start();
+    let mut client = member.client();
+    let put = kv::put("first", Random::new(1).bytes(LARGE_VALUE_BYTES));
+    while client.kv.put(put.clone()).await.is_err() {
+        assert!(member.is_running(), "{}", member.log_tail());
+        tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+    }
+
+    let values = member.data_dir().join("member/store/values");
+    eventually!(values.join("converted").exists(), "the store is not converted");
+    assert!(!member.log().contains("moving large values"), "{}", member.log_tail());
+}
+
 /// Fills 72% of the small quota, deletes it all, and compacts without waiting for the removal.
 async fn leave_compaction_running(client: &mut Client, random: &mut Random) {
     for number in 0..30 {

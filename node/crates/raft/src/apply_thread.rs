@@ -15,6 +15,7 @@ use kuorum_base::{fatal, info, metrics, warn};
 use kuorum_state::admission::space::DiskUsage;
 use kuorum_state::apply::tap::BackupTap;
 use kuorum_state::apply::{Applier, CompactionQueue, EntryOrigin, ProposalResult, Reply};
+use kuorum_state::cluster::Feature;
 use kuorum_state::command::TXN_STACK_BYTES;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchFeed;
@@ -280,6 +281,7 @@ impl ApplyLoop {
         let begun = Instant::now();
         let mut stopwatch = Stopwatch::start();
         let (mut entries, mut bytes) = (0, 0);
+        let level_before = self.parts.applier.level();
         let mut results = Vec::with_capacity(waiting.len().min(BATCH_ENTRIES_MAX));
         let mut reconfigured = Vec::new();
         let mut tapped = self.parts.tap.begin(self.parts.applied.index);
@@ -325,6 +327,9 @@ impl ApplyLoop {
         if entries > 0 {
             self.finish_unreadable(needs);
         }
+        if self.parts.applier.level() != level_before {
+            self.begin_value_files();
+        }
         self.parts.tap.add(tapped, self.parts.applied.index, self.parts.applier.revision());
         let took = begun.elapsed();
         metrics::get().disk.backend_commit_seconds.record((took - applied).as_secs_f64());
@@ -345,6 +350,14 @@ impl ApplyLoop {
         self.announce(reconfigured);
         for (waiter, result) in results {
             self.parts.delivery.add(waiter, result);
+        }
+    }
+
+    /// Begins the value files as soon as the level allows them, so that a new cluster has no large values to convert.
+    fn begin_value_files(&self) {
+        if self.parts.applier.level().require(Feature::ValueFiles).is_ok() {
+            // After a failure the disk thread tries again, and reports it.
+            self.parts.applier.store().begin_value_files().ok();
         }
     }
 

@@ -57,16 +57,20 @@ impl Store {
     /// same.
     pub fn convert_values(&self) -> Result<Conversion, StorageError> {
         let storage = &self.0.storage;
-        match storage.layout() {
-            Layout::Converted => return Ok(Conversion::Done),
-            Layout::Inline => storage.set_layout(Layout::Apart)?,
-            Layout::Apart | Layout::Converting => {}
+        if storage.layout() == Layout::Converted {
+            return Ok(Conversion::Done);
         }
+        self.begin_value_files()?;
         // A physical compaction must not remove a record between its read and its commit, which would bring it back.
         let cursor = &mut *self.0.rewriting.lock();
         let step = self.convert_next(cursor);
         cursor.waits_for_space = matches!(step, Err(StorageError::NoSpace { .. }));
         step
+    }
+
+    /// Lets new large values go to value files, if they don't yet. Earlier releases can't read the store afterwards.
+    pub fn begin_value_files(&self) -> Result<(), StorageError> {
+        if self.has_value_files() { Ok(()) } else { self.0.storage.set_layout(Layout::Apart) }
     }
 
     /// Whether new large values go to value files. Builds below their feature level would misread the store.

@@ -343,6 +343,10 @@ impl FjallEngine {
     pub(super) fn set_layout(&self, layout: Layout) -> Result<(), StorageError> {
         // Waits for the running commit, so that later views have all values that were written inline.
         let _commit = self.appender.lock();
+        // Apply and the disk thread may both begin the value files.
+        if layout == Layout::Apart && self.values.layout() != Layout::Inline {
+            return Ok(());
+        }
         self.values.set_layout(layout)
     }
 

@@ -1,7 +1,7 @@
 # The parts of `make test-all` and `make test-fresh`, and the tools that they need. The Makefile includes this file.
 
 GO ?= go
-GO_MIN := 1.26
+GO_MIN := 1.27
 # This plugin is a workspace of its own.
 RULES := plugins/admission-rules
 RULES_FLAGS := --manifest-path $(RULES)/Cargo.toml --target-dir $(TARGET) --locked

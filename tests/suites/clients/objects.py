@@ -43,7 +43,7 @@ def includes(found, wanted):
     if isinstance(wanted, dict):
         return isinstance(found, dict) and all(includes(found.get(key), wanted[key]) for key in wanted)
     if isinstance(wanted, list):
-        return isinstance(found, list) and len(found) == len(wanted) and all(map(includes, found, wanted))
+        return isinstance(found, list) and len(found) == len(wanted) and all(map(includes, found, wanted, strict=True))
     return found == wanted
 
 

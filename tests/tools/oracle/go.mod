@@ -1,7 +1,7 @@
 // The real etcd that the suites compare Kuorum with, pinned. `make oracle` builds it.
 module kuorum/tests/tools/oracle
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

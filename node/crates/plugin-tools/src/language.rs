@@ -50,7 +50,7 @@ impl Language {
                 (
                     "go.mod",
                     format!(
-                        "module plugins/{name}\n\ngo 1.24\n\nrequire kuorum/sdk v0.0.0\n\nreplace kuorum/sdk => ./sdk\n"
+                        "module plugins/{name}\n\ngo 1.27\n\nrequire kuorum/sdk v0.0.0\n\nreplace kuorum/sdk => ./sdk\n"
                     ),
                 ),
             ),
@@ -103,9 +103,9 @@ impl Language {
             Self::Go => (
                 "go",
                 &["build", "-buildmode=c-shared", "-trimpath", "-buildvcs=false", "-ldflags=-s", "-o"][..],
-                "Go 1.24",
+                "Go 1.27",
             ),
-            _ => ("python3", &["-B", "-m", "kuorum_sdk.build"][..], "Python 3.11"),
+            _ => ("python3", &["-B", "-m", "kuorum_sdk.build"][..], "Python 3.15"),
         };
         let mut command = Command::new(program);
         command.args(arguments).arg(std::path::absolute(out)?).current_dir(project.join(".")).stdout(std::io::stderr());

@@ -1,7 +1,7 @@
 // The Kubernetes of `make kubernetes` and `make pods-test`, pinned.
 module kuorum/tests/suites/clients/kubernetes
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	k8s.io/kubernetes/cmd/kube-apiserver

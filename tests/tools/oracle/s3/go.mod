@@ -1,7 +1,7 @@
 // The server that speaks S3 for the suites, pinned. `make oracle` builds it.
 module kuorum/tests/tools/oracle/s3
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/versity/versitygw/cmd/versitygw
 

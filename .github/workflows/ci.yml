@@ -19,5 +19,11 @@ jobs:
       # The tests mount small disks in user namespaces, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # A newer Clippy has new warnings, so this is the rust-version of Cargo.toml.
-      - run: rustup toolchain install 1.95.0 --profile default --no-self-update && rustup default 1.95.0
+      - run: rustup toolchain install 1.100.1 --profile default --no-self-update && rustup default 1.100.1
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run

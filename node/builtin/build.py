@@ -162,7 +162,8 @@ def copy_with_sdk(plugin: Path, copy: Path) -> Path:
     inherited = "".join(table for table in root_tables if table.startswith("[workspace."))
     package = copy / "Cargo.toml"
     own = re.sub(r'"(\.\./)+plugin-sdk', '"sdk', package.read_text(encoding="utf-8"))
-    package.write_text(own + inherited, encoding="utf-8")
+    lints = '[workspace.lints.cargo]\nunused_workspace_dependencies = "allow"\nunused_workspace_package_fields = "allow"\n'
+    package.write_text(own + inherited + lints, encoding="utf-8")
     return copy
 
 

@@ -56,3 +56,7 @@ pub mod trace {
         write,
     };
 }
+
+// Only the benches use it. It is no dev-dependency, since those can't be optional.
+#[cfg(feature = "bench")]
+use criterion as _;

@@ -102,8 +102,7 @@ pub fn tutorial(page: &str) -> Vec<Step> {
     let mut steps = sessions(page);
     let parts = Vec::from_iter(page.split("```"));
     let mut line = 1;
-    for pair in parts.chunks_exact(2) {
-        let (prose, block) = (pair[0], pair[1]);
+    for &[prose, block] in parts.as_chunks::<2>().0 {
         line += prose.matches('\n').count();
         let command = match block.split_once('\n').expect("a block has lines") {
             ("console", _) => None,

@@ -176,10 +176,12 @@ pub(crate) fn code_cache_dir() -> PathBuf {
     std::path::absolute(target_dir().join("test-code")).expect("a test has a working directory")
 }
 
-/// The directory of the Cargo profile that this program was built with. A test lies below it, in `deps`.
-fn profile_dir() -> PathBuf {
+/// The directory of the Cargo profile that this program was built with. A test lies below it, in `build/PACKAGE/HASH/out`.
+pub fn profile_dir() -> PathBuf {
     let program = std::env::current_exe().expect("a process has a binary");
-    program.ancestors().skip(1).find(|dir| !dir.ends_with("deps")).expect("a file has a directory").to_path_buf()
+    let dir = program.parent().expect("a file has a directory");
+    let levels = if dir.ends_with("out") { 4 } else { 0 };
+    dir.ancestors().nth(levels).expect("Cargo has built this program").to_path_buf()
 }
 
 fn require(binary: &Path, command: &str) {

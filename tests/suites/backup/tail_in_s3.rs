@@ -43,7 +43,7 @@ fn activate(cluster: &Cluster, settings: &[&str]) {
 async fn write(mut client: Client, writer: usize, clock: Deadline, acknowledged: Acknowledged) {
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     let mut random = Random::new(writer as u64);
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         ticks.tick().await;
         let value = random.bytes(256);
         if let Ok(put) = client.kv.put(kv::put(format!("{writer}/{number}"), value)).await {

@@ -77,7 +77,7 @@ fn status(member: &Member) -> Value {
 
 /// Each put makes a new key, so that a store at revision N has N - 1 keys.
 async fn write(client: Client, clock: Deadline, acknowledged: Acknowledged) {
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         if let Ok(revision) = client.put(&format!("k{number}"), "v").await {
             acknowledged.lock().unwrap().insert(revision, clock.elapsed());
         }

@@ -78,7 +78,7 @@ async fn a_greedy_prefix_is_stopped_before_the_cluster_is_full_and_goes_on_after
     ask(&cluster.members[leader], &["activate", "quota-forecast"]).json();
     let other = (leader + 1) % 3;
     let modest = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             put(&cluster, other, &format!("modest/{}", number % 100), "v").await.expect("others write on");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

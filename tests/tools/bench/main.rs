@@ -77,7 +77,6 @@ fn main() -> ExitCode {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the table is what the program is for")]
 fn bench() -> Result<(), String> {
     let certificates = tempfile::tempdir().map_err(|error| format!("no room for certificates: {error}"))?;
     let plan = plan(std::env::args().skip(1), certificates.path())?;

@@ -45,8 +45,8 @@ impl Rates {
 
     /// The responses per second, in each whole minute of a run of this length.
     pub(crate) fn by_minute(&self, length: Duration) -> Vec<u64> {
-        let mean = |minute: &[u64]| minute.iter().sum::<u64>() / MINUTE_SECONDS as u64;
-        self.seconds(length).chunks_exact(MINUTE_SECONDS).map(mean).collect()
+        let mean = |minute: &[u64; MINUTE_SECONDS]| minute.iter().sum::<u64>() / MINUTE_SECONDS as u64;
+        self.seconds(length).as_chunks().0.iter().map(mean).collect()
     }
 
     /// Leaves out the late responses, and has a zero for each second of a stall at the end.

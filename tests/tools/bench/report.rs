@@ -113,7 +113,6 @@ impl Report {
     }
 
     /// Adds a sentence below the table, and prints it.
-    #[expect(clippy::print_stdout, reason = "the table is what the program is for")]
     pub(crate) fn say(&mut self, sentence: String) {
         println!("{sentence}");
         self.said.push(sentence);
@@ -136,7 +135,6 @@ impl Report {
         Some(COLUMNS.map(|(_, value)| median(entry.measures.iter().filter_map(value).collect())))
     }
 
-    #[expect(clippy::print_stdout, reason = "the table is what the program is for")]
     pub(crate) fn print_row(&self, row: &str) {
         print!("{}", self.row(row));
     }

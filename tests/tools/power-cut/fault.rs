@@ -75,12 +75,12 @@ pub(crate) fn fails(call: Call, descriptor: c_int) -> bool {
 
 #[expect(unsafe_code, reason = "it replaces libc's function, with the same signature and contract")]
 #[unsafe(no_mangle)]
-unsafe extern "C" fn write(descriptor: c_int, bytes: *const c_void, count: usize) -> libc::c_long {
+unsafe extern "C" fn write(descriptor: c_int, bytes: *const c_void, count: usize) -> isize {
     if fails(Call::Write, descriptor) {
-        -1
-    } else {
-        unsafe { libc::syscall(libc::SYS_write, descriptor, bytes, count) }
+        return -1;
     }
+    let written = unsafe { libc::syscall(libc::SYS_write, descriptor, bytes, count) };
+    isize::try_from(written).expect("a long has the size of a pointer")
 }
 
 #[expect(unsafe_code, reason = "it replaces libc's function, with the same signature and contract")]

@@ -81,7 +81,6 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan, String> {
 }
 
 /// Runs all phases. Returns the number of faults.
-#[expect(clippy::print_stdout, reason = "the table is what the program is for")]
 fn soak(plan: &Plan) -> Result<usize, String> {
     let chosen = |attack: &&Attack| plan.only.as_ref().is_none_or(|part| attack.name.contains(part.as_str()));
     let attacks: Vec<&Attack> = attacks::ALL.iter().filter(chosen).collect();

@@ -75,7 +75,7 @@ impl Budget {
     pub fn try_reserve(&self, purpose: BudgetUse, bytes: usize) -> Option<Reservation> {
         let limit = self.limit(purpose);
         let fits = |reserved: usize| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
-        if self.0.reserved.fetch_update(SeqCst, SeqCst, fits).is_err() {
+        if self.0.reserved.try_update(SeqCst, SeqCst, fits).is_err() {
             self.0.shortages.fetch_add(1, SeqCst);
             return None;
         }

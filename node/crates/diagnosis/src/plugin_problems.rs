@@ -275,16 +275,14 @@ fn find_replacement_hold(remedies: &Remedies<'_>, report: &MemberReport, policy:
 pub(crate) fn find_compaction_override(report: &MemberReport) -> Option<Problem> {
     let CompactionOverride { plugin, revision, at_ms, client } = report.compaction_override.as_ref()?;
 
-    let cause;
-    let advice;
-    if client.is_empty() {
-        cause = format!("by --auto-compaction-retention, since {FALLBACK_QUOTA_PERCENT}% of the quota was in use");
-        advice = "raise the quota, or let the plugin keep less history";
+    let (cause, advice) = if client.is_empty() {
+        let cause = format!("by --auto-compaction-retention, since {FALLBACK_QUOTA_PERCENT}% of the quota was in use");
+        (cause, "raise the quota, or let the plugin keep less history")
     } else {
-        cause = format!("for the client {client}");
-        advice = "no policy can refuse a client's compaction; if the client is kube-apiserver, give it \
+        let advice = "no policy can refuse a client's compaction; if the client is kube-apiserver, give it \
             --etcd-compaction-interval=0";
-    }
+        (format!("for the client {client}"), advice)
+    };
 
     let at = date::text(*at_ms);
     let text =

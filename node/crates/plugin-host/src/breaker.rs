@@ -63,7 +63,7 @@ impl CircuitBreaker {
     /// Records a failure unless that would open the breaker. Returns whether it did.
     pub(super) fn record_failure_unless_last(&self) -> bool {
         let count = |failures: u32| (failures < FAILURES_MAX - 1).then(|| failures + 1);
-        self.failures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
+        self.failures.try_update(Ordering::Relaxed, Ordering::Relaxed, count).is_ok()
     }
 
     #[cold]

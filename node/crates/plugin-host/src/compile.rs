@@ -327,8 +327,8 @@ fn compile_file(file: &[u8]) -> Result<Vec<u8>, FileError> {
 
 /// Makes a component from a core module with the interface embedded.
 pub(super) fn encode_component(module: &[u8]) -> Result<Vec<u8>, FileError> {
-    let encoder = ComponentEncoder::default().validate(true).module(module);
-    encoder.and_then(|mut encoder| encoder.encode()).map_err(|error| {
+    let mut encoder = ComponentEncoder::default();
+    encoder.validate(true).module(module).and_then(|encoder| encoder.encode()).map_err(|error| {
         FileError::Invalid(advice::for_module(module).unwrap_or_else(|| {
             format!("the file is a core module that can't be made a component of kuorum:policy: {error:#}")
         }))

@@ -49,12 +49,10 @@ pub(super) fn of_module(module: &[u8]) -> Result<Vec<u8>, FileError> {
             resolve.push_str("policy.wit", WIT)?;
             let package =
                 resolve.push_str("module.wit", &format!("package kuorum:module; world module {{ {world} }}"))?;
-            embed_component_metadata(
-                &mut module,
-                &resolve,
-                resolve.select_world(&[package], None)?,
-                StringEncoding::UTF8,
-            )?;
+            let world = resolve.select_world(&[package], None)?;
+            // Older members know only the full names of interfaces.
+            let canonical_names = false;
+            embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, canonical_names)?;
         }
         ComponentEncoder::default().validate(true).module(&module)?.adapter(PREVIEW_1, ADAPTER)?.encode()
     };

@@ -144,6 +144,8 @@ fn configuration() -> Config {
     config.cranelift_nan_canonicalization(true).wasm_relaxed_simd(false);
     // No plugin language needs these features, and turning them off reduces the attack surface.
     config.wasm_memory64(false).wasm_gc(false);
+    // Members of earlier releases lack these, and could not run a plugin that this member has accepted.
+    config.wasm_wide_arithmetic(false).wasm_component_model_map(false);
     if cfg!(slow_compiler) {
         // The first script then loads a fifth sooner. Results and fuel are the same.
         config.cranelift_opt_level(OptLevel::None);
@@ -186,6 +188,16 @@ mod tests {
         let runtime = WasmRuntime::start().unwrap();
         let took = runtime.self_test().unwrap();
         assert!(took >= Duration::from_millis(SELF_TEST_DEADLINE_MS - 1), "{took:?}");
+    }
+
+    #[test]
+    fn features_that_earlier_releases_lack_are_refused() {
+        let wide = "(core module (func (result i64 i64) i64.const 1 i64.const 2 i64.mul_wide_u))";
+        for (item, feature) in [(wide, "wide arithmetic"), ("(type (map u32 u32))", "map")] {
+            let bytes = wat::parse_str(format!("(component {item})")).unwrap();
+            let error = wasmtime::component::Component::new(&compiler().unwrap(), bytes).expect_err(feature);
+            assert!(format!("{error:?}").to_lowercase().contains(feature), "{error:?}");
+        }
     }
 
     #[test]

@@ -257,7 +257,7 @@ fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), FileErr
                 "the file has types of garbage collection (Wasm GC), which plugins can't use".to_owned(),
             ));
         };
-        if !ty.is_final || ty.supertype_idx.is_some() {
+        if !ty.is_final || !ty.supertype_idxs.is_empty() {
             return Err(FileError::Invalid(
                 "the file has a function type that can have subtypes, which plugins can't use".to_owned(),
             ));
@@ -272,7 +272,7 @@ fn check_types(group: Result<RecGroup, BinaryReaderError>) -> Result<(), FileErr
 fn check_function(body: &FunctionBody<'_>) -> Result<(), FileError> {
     let excess =
         |what: &str, count: u64, max: u64| Err(FileError::Invalid(format!("{count} {what}, and the limit is {max}")));
-    let bytes = body.range().len();
+    let bytes = body.as_bytes().len();
     if bytes > FUNCTION_BYTES_MAX {
         return excess("bytes", bytes as u64, FUNCTION_BYTES_MAX as u64);
     }

@@ -150,7 +150,7 @@ impl TotalMemory {
     }
 
     fn take(&self, bytes: usize) -> Result<(), NoMemoryLeft> {
-        let updated = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| self.sum(taken, bytes));
+        let updated = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, |taken| self.sum(taken, bytes));
         updated.map(drop).map_err(|_| NoMemoryLeft { bytes_max: self.bytes_max })
     }
 

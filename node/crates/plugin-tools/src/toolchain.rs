@@ -248,14 +248,22 @@ fn build_library(directory: &Path) -> Result<PathBuf> {
     }
     let libraries = directory.join("sysroot").join(LIBRARIES);
     fs::create_dir_all(&libraries)?;
-    for entry in fs::read_dir(target.join(TARGET).join("release/deps"))? {
+    copy_libraries(&target.join(TARGET).join("release"), &libraries)?;
+    Ok(directory.join("sysroot"))
+}
+
+/// Copies the compiled crates from anywhere below a directory. Their place depends on the version of Cargo.
+fn copy_libraries(from: &Path, to: &Path) -> Result<()> {
+    for entry in fs::read_dir(from)? {
         let (path, name) = entry.map(|entry| (entry.path(), entry.file_name()))?;
         let is_library = path.extension().is_some_and(|ending| ending == "rlib");
-        if is_library && !name.to_string_lossy().starts_with("libempty-") {
-            fs::copy(&path, libraries.join(name))?;
+        if path.is_dir() {
+            copy_libraries(&path, to)?;
+        } else if is_library && !name.to_string_lossy().starts_with("libempty") {
+            fs::copy(&path, to.join(name))?;
         }
     }
-    Ok(directory.join("sysroot"))
+    Ok(())
 }
 
 fn library_hash(sysroot: &Path) -> Result<String> {

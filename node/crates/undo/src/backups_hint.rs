@@ -178,7 +178,7 @@ fn reach(list: &BackupListResponse, point_in_time: PointInTime) -> Reach {
 /// Explains the placeholders among the words of a [`Location`], in parentheses. Empty if there is none.
 fn placeholders_text(words: &[String]) -> String {
     let mut notes: Vec<String> =
-        words.chunks_exact(2).filter_map(|pair| placeholder_note(&pair[0], &pair[1])).collect();
+        words.as_chunks().0.iter().filter_map(|[flag, value]| placeholder_note(flag, value)).collect();
     notes.dedup();
     if notes.is_empty() { String::new() } else { format!(" ({})", notes.join("; ")) }
 }

@@ -133,7 +133,8 @@ impl Journal {
         let bytes = fs::read(&path).ok()?;
 
         // The newest entries come first, and the sort is stable. So `dedup` keeps the last entry of each key.
-        let mut entries: Vec<Entry> = bytes.chunks_exact(ENTRY_BYTES).rev().filter_map(Entry::decode).collect();
+        let mut entries: Vec<Entry> =
+            bytes.as_chunks::<ENTRY_BYTES>().0.iter().rev().filter_map(|entry| Entry::decode(entry)).collect();
         entries.sort_by_key(|entry| entry.key_hash);
         entries.dedup_by_key(|entry| entry.key_hash);
         Some(Self { path, entries })

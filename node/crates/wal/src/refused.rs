@@ -176,9 +176,10 @@ fn record(index: Index) -> Vec<u8> {
 
 /// Decodes the file. `None` if it is corrupt. A truncated last record belongs to a batch that was never committed.
 fn decode(bytes: &[u8]) -> Option<(Index, Vec<Index>)> {
-    let mut indexes = bytes.strip_prefix(&HEADER)?.chunks_exact(RECORD_BYTES).map(|found| {
+    let (records, _truncated) = bytes.strip_prefix(&HEADER)?.as_chunks::<RECORD_BYTES>();
+    let mut indexes = records.iter().map(|found| {
         let index = Index::new(u64::from_le_bytes(*found.first_chunk()?));
-        (record(index) == found).then_some(index)
+        (record(index) == *found).then_some(index)
     });
     Some((indexes.next()??, indexes.collect::<Option<_>>()?))
 }

@@ -424,11 +424,12 @@ fn add_flags(member: &mut Member, flags: &[&str]) {
     member.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
 }
 
-/// Cargo builds the library beside this program, as one of its dependencies.
+/// Cargo builds the library as a dependency of this program. It keeps the builds of other compilers too.
 pub(super) fn library() -> PathBuf {
-    let library = std::env::current_exe().unwrap().with_file_name("libkuorum_power_cut.so");
-    assert!(library.exists(), "{} is missing", library.display());
-    library
+    let builds = std::fs::read_dir(kuorum_tests::subject::profile_dir().join("build/kuorum-power-cut")).unwrap();
+    let libraries = builds.map(|build| build.unwrap().path().join("out/libkuorum_power_cut.so"));
+    let newest = libraries.filter(|path| path.exists()).max_by_key(|path| path.metadata().unwrap().modified().unwrap());
+    newest.expect("Cargo has built libkuorum_power_cut.so")
 }
 
 /// Preloads the library from the next start on. Without an order, it only spares the member its syncs.

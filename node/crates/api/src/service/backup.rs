@@ -167,7 +167,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     let Some(target) = target(node) else { return Ok(None) };
     let now_ms = now_ms(node.started);
     let postpone = |due_ms| (due_ms <= now_ms && !request.skips_listing).then_some(now_ms + REPORT_LIST_INTERVAL_MS);
-    if node.activity.backup_list_due_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
+    if node.activity.backup_list_due_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok() {
         refresh(node, REPORT_LIST_TIMEOUT).await;
     }
     let (backups, recipients) = (node.backups.handle.clone(), Some(node.backups.recipients.clone()));

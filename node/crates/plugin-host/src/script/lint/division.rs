@@ -59,8 +59,8 @@ impl Lint<'_> {
             (ORDERINGS.contains(&near(end, 1)) && self.is_fraction(self.end_of_operand(end + 2)))
                 || (start >= 2 && ORDERINGS.contains(&near(start, -1)) && self.is_fraction(start - 2))
         };
-        let variable =
-            Some(near(start, -2)).filter(|_| near(start, -1) == "=" && DECLARATIONS.contains(&near(start, -3)));
+        let is_declared = near(start, -1) == "=" && DECLARATIONS.contains(&near(start, -3));
+        let variable = is_declared.then(|| near(start, -2));
         is_compared(start, end)
             || variable.is_some_and(|name| self.tokens.places_of(name).iter().any(|at| is_compared(*at, *at)))
     }

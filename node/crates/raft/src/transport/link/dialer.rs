@@ -133,7 +133,7 @@ impl Dialer {
         let attached = self.writer.attach(dialed, Route::Direct).expect("a direct connection replaces any other");
         self.last_warnings = Default::default();
         let mut queue = self.writer.shared.queue.lock();
-        queue.offer_target = Some(target.clone()).filter(|_| takes_offers);
+        queue.offer_target = takes_offers.then(|| target.clone());
         queue.claimed_at = self.is_claimed.then_some(begun);
         queue.dial_error.take_if(|_| !self.is_claimed);
         drop(queue);

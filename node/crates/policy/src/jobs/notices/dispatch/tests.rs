@@ -94,7 +94,7 @@ fn a_receiver_comes_to_know_what_stands() {
             if happens(0.3) {
                 raised = ["a info x", "b info x", "c info x"].into_iter().filter(|_| happens(0.5)).collect();
             }
-            dispatch.follow(&[source("webhook", Some(&raised[..]).filter(|_| !happens(0.2)))], now_ms);
+            dispatch.follow(&[source("webhook", (!happens(0.2)).then_some(&raised[..]))], now_ms);
             let recorded = dispatch.outbox().clone();
             let Some(batch) = under_way.take() else {
                 under_way = dispatch.due(now_ms).pop();

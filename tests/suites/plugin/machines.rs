@@ -55,6 +55,7 @@ async fn start_on(cores: u32, memory_mib: u64) -> Member {
         serde_json::from_str(log.lines().find(|line| line.contains("measured the machine")).unwrap()).unwrap();
     // A CPU quota of the machine that runs the tests lowers the number.
     assert!(line["cores"].as_u64().unwrap() <= cores.into() && line["memory-bytes"] == memory_mib << 20, "{line}");
+    assert!(!log.contains(r#""logger":"lsm_tree"#), "the storage engine warns of a healthy machine: {log}");
     member
 }
 

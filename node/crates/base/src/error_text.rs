@@ -1,8 +1,8 @@
 //! Classifies the error texts of other programs, so that all other code decides by an enum.
 //!
-//! The other programs are etcd, other Kuorum members, the TOML parser, the runtime inside a plugin, and the OS. A text
-//! is classified here only if no code or field has the same information. Kuorum members send etcd's errors with etcd's
-//! texts. Each enum covers one source of texts, and its variant `Other` stands for all remaining texts.
+//! The other programs are etcd, other Kuorum members, the TOML parser, the storage engine, the runtime inside a plugin,
+//! and the OS. A text is classified here only if no code or field has the same information. Kuorum members send etcd's
+//! errors with etcd's texts. Each enum covers one source of texts, and its variant `Other` stands for all others.
 
 use std::io;
 
@@ -171,6 +171,20 @@ pub enum HashRefusal {
 impl HashRefusal {
     pub fn classify(body: &str) -> Self {
         if body.contains("future revision") { Self::FutureRevision } else { Self::Other }
+    }
+}
+
+/// The meaning of a line that a library logs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LibraryWarning {
+    /// The storage engine's advice to enlarge its block cache, which it divides into shards by the number of cores.
+    SmallCacheShards,
+    Other,
+}
+
+impl LibraryWarning {
+    pub fn classify(message: &str) -> Self {
+        if message.starts_with("Cache shard capacity is less than") { Self::SmallCacheShards } else { Self::Other }
     }
 }
 

@@ -6,6 +6,7 @@
 use log::{LevelFilter, Log, Metadata, Record};
 
 use super::{Caller, Field, Level};
+use crate::error_text::LibraryWarning;
 
 struct Bridge;
 
@@ -37,6 +38,10 @@ impl Log for Bridge {
         };
         let caller = Caller { file: record.file_static().unwrap_or("?"), line: record.line().unwrap_or(0) };
         let message = record.args().to_string();
+        // The advice is meant for large Bloom filters in the block cache. Kuorum's filters are partitioned or pinned.
+        if LibraryWarning::classify(&message) == LibraryWarning::SmallCacheShards {
+            return;
+        }
         super::write(level, caller, &message, &[Field::new("logger", &record.target())]);
     }
 

@@ -18,7 +18,12 @@ fn delete(from: usize, to: usize) -> pb::request_op::Request {
 }
 
 async fn compact(client: &mut Client) {
-    let revision = client.put("later", "").await.unwrap();
+    client.put("later", "").await.unwrap();
+    compact_to_current(client).await;
+}
+
+async fn compact_to_current(client: &mut Client) {
+    let revision = client.status().await.header.unwrap().revision;
     client.kv.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
 }
 
@@ -70,6 +75,48 @@ async fn garbage_in_value_files_does_not_stop_writes() {
 #[ignore = "slow"]
 async fn garbage_in_tables_does_not_stop_writes() {
     check_writes_up_to_quota(1_500).await;
+}
+
+/// Puts long, random keys until the member refuses. Returns their number.
+async fn fill_with_long_keys(client: &mut Client, random: &mut Random) -> usize {
+    for count in (0..40_000).step_by(100) {
+        let put = |_| RequestPut(kv::put([&b"jobs/"[..], &random.bytes(500)[..]].concat(), ""));
+        if let Err(refusal) = client.kv.txn(kv::txn((0..100).map(put))).await {
+            assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+            return count;
+        }
+        if count % 1_000 == 0 {
+            compact_to_current(client).await;
+            // It drops the compacted changes, so that the live keys alone fill the quota.
+            client.maintenance.defragment(pb::DefragmentRequest {}).await.unwrap();
+        }
+    }
+    panic!("the quota is not enforced");
+}
+
+/// The tombstones of the compacted revision stay, and here they are larger than the quota.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_full_store_takes_writes_again_after_one_delete_and_a_compaction_at_its_revision() {
+    let mut member = Member::started(&Subject::kuorum(), &[SMALL_QUOTA]).await;
+    let (mut client, mut random) = (member.client(), Random::new(1));
+    let first_count = fill_with_long_keys(&mut client, &mut random).await;
+    for restarts in [false, true] {
+        let all = pb::DeleteRangeRequest { key: "jobs/".into(), range_end: "jobs0".into(), prev_kv: false };
+        client.kv.delete_range(all).await.unwrap();
+        compact_to_current(&mut client).await;
+        assert!(client.status().await.db_size_in_use > 4 << 20, "the tombstones fit into the quota");
+        if restarts {
+            member.kill();
+            client = member.start_ready().await;
+        }
+        let member_id = client.status().await.header.unwrap().member_id;
+        let (action, alarm) = (pb::alarm_request::AlarmAction::Deactivate.into(), pb::AlarmType::Nospace.into());
+        client.maintenance.alarm(pb::AlarmRequest { action, member_id, alarm }).await.unwrap();
+
+        let count = fill_with_long_keys(&mut client, &mut random).await;
+        assert!(count.abs_diff(first_count) < first_count / 5, "{count} keys fit, and at first {first_count}");
+    }
 }
 
 const SMALL_QUOTA: &str = "--quota-backend-bytes=4194304";

@@ -474,9 +474,9 @@ mod tests {
         let sizes = space::DiskUsage::default();
         let admitter = Admitter::new(limits, sizes.clone(), space::FreeSpace::default(), &PluginRegistry::default());
         let put = WriteRequest::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
-        sizes.set_store_sizes(StoreSizes { allocated_bytes: 10_000, in_use_bytes: 9_500 });
+        sizes.set_store_sizes(StoreSizes { allocated_bytes: 10_000, in_use_bytes: 9_500, kept_delete_bytes: 0 });
         assert_eq!(admitter.check(put.clone()).err(), Some(Refusal::NoSpace));
-        sizes.set_store_sizes(StoreSizes { allocated_bytes: 12_000, in_use_bytes: 9_000 });
+        sizes.set_store_sizes(StoreSizes { allocated_bytes: 12_000, in_use_bytes: 9_000, kept_delete_bytes: 0 });
         assert!(admitter.check(put).is_ok());
     }
 }

@@ -28,6 +28,7 @@ mod historical_read;
 pub mod history;
 mod import;
 mod indexer;
+mod kept_deletes;
 pub mod key_index;
 pub mod key_range;
 pub mod key_ranges;

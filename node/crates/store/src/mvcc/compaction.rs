@@ -156,7 +156,8 @@ impl Store {
         // first.
         self.persist()?;
         self.0.floor.raise(to.0);
-        self.0.storage.drop_changes(&record::rev_key(below))
+        self.0.storage.drop_changes(&record::rev_key(below))?;
+        self.measure_kept_deletes()
     }
 }
 

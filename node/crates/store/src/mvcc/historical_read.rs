@@ -2,8 +2,8 @@
 //!
 //! Such a read scans the engine and skips all other versions of each key. Most such reads are later pages of a list,
 //! just after the first page. Few keys have changed since, so a page takes as many as it can from the key index and the
-//! value cache. So does any read of a range that has fewer keys than the engine has LSM tombstones, since a scan might
-//! have to pass those.
+//! value cache. So does any read of a range that has fewer keys than compactions have left tombstones, since a scan
+//! might have to pass those.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -31,6 +31,8 @@ const CHANGED_ONE_IN: usize = 8;
 const CHANGES_PER_KEY_MAX: usize = 4;
 /// A lookup costs about as much as this many LSM tombstones in a scan.
 const REMOVALS_PER_LOOKUP: usize = 16;
+/// The most changes that are read only to avoid tombstones, which may all lie outside the range. They take about 1 ms.
+const CHANGES_FOR_REMOVALS_MAX: usize = 1_024;
 
 pub(super) struct HistoricalRead<'a> {
     pub(super) keys: KeyRange<'a>,
@@ -40,7 +42,7 @@ pub(super) struct HistoricalRead<'a> {
     pub(super) values: bool,
     /// Whether to count the keys past the limit.
     pub(super) is_counted: bool,
-    /// The LSM tombstones in the whole store.
+    /// The LSM tombstones and the [kept deletes](super::kept_deletes) in the whole store.
     pub(super) removals: usize,
 }
 
@@ -137,6 +139,7 @@ impl HistoricalRead<'_> {
             Some(_) => now.break_even_changes.min(limit.saturating_mul(CHANGES_PER_KEY_MAX)),
             None => now.break_even_changes,
         };
+        let changes_max = changes_max.max(self.removals.min(CHANGES_FOR_REMOVALS_MAX));
         let changes = self.count_from_changes(&view, now, changes_max, budget)?;
         let mut page = PageEnd::new(sink, limit);
         let count = match (changes, known_count) {

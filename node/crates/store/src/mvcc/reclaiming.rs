@@ -112,6 +112,7 @@ impl Store {
         let (storage, ledger) = (&self.0.storage, &self.0.ledger);
         // After a failure, the scan is due again.
         storage.set_unscanned_history(None);
+        self.measure_kept_deletes()?;
         let sealed = self.seal_values()?;
         let (mut census, state) = storage.begin_census(STATE_RECORD)?;
         let flushed = ChangeId::end_of(StoreState::or_empty(state).revision);

@@ -26,6 +26,9 @@ pub struct StoreSizes {
     pub allocated_bytes: u64,
     /// An estimate of the bytes that a defragmentation would leave. Each physical compaction updates it.
     pub in_use_bytes: u64,
+    /// The part of the bytes in use that the deletes of the compacted revision take. No compaction can free it before
+    /// the next write.
+    pub kept_delete_bytes: u64,
 }
 
 impl StoreSizes {
@@ -34,16 +37,24 @@ impl StoreSizes {
 
     /// The size that the quota limits. Garbage beyond a small part does not count, since the member frees it.
     pub fn counted_bytes(self) -> u64 {
-        self.allocated_bytes.min(self.in_use_bytes + self.in_use_bytes / Self::COUNTED_GARBAGE_DIVISOR)
+        let allocated_bytes = self.allocated_bytes - self.kept_delete_bytes;
+        let in_use_bytes = self.in_use_bytes - self.kept_delete_bytes;
+        allocated_bytes.min(in_use_bytes + in_use_bytes / Self::COUNTED_GARBAGE_DIVISOR)
     }
 }
 
 impl Store {
     pub fn sizes(&self) -> StoreSizes {
-        let (disk_bytes, garbage_bytes) = (self.0.storage.allocated_bytes(), self.0.storage.garbage_bytes());
-        let bytes_min = self.in_use_bytes().min(UNCOMPRESSED_BYTES_MAX);
-        let in_use_bytes = disk_bytes.saturating_sub(garbage_bytes).max(bytes_min);
-        StoreSizes { allocated_bytes: disk_bytes.max(bytes_min), in_use_bytes }
+        let disk_bytes = self.0.storage.allocated_bytes();
+        let stored_bytes = disk_bytes.saturating_sub(self.0.storage.garbage_bytes());
+        let plain_bytes = self.in_use_bytes();
+        let in_use_bytes = charged_bytes(stored_bytes, plain_bytes);
+
+        let kept = self.kept_deletes();
+        let other_stored_bytes = stored_bytes.saturating_sub(kept.table_bytes);
+        let other_plain_bytes = plain_bytes.saturating_sub(kept.record_bytes);
+        let kept_delete_bytes = in_use_bytes - charged_bytes(other_stored_bytes, other_plain_bytes);
+        StoreSizes { allocated_bytes: charged_bytes(disk_bytes, plain_bytes), in_use_bytes, kept_delete_bytes }
     }
 
     /// See [`StoreSizes::in_use_bytes`].
@@ -53,7 +64,7 @@ impl Store {
 
     /// Estimates how many bytes [`Store::defragment`] would free.
     pub fn reclaimable_bytes(&self) -> u64 {
-        let StoreSizes { allocated_bytes, in_use_bytes } = self.sizes();
+        let StoreSizes { allocated_bytes, in_use_bytes, .. } = self.sizes();
         allocated_bytes - in_use_bytes
     }
 
@@ -101,6 +112,11 @@ impl StoreInner {
     pub(super) fn record_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Acquire).saturating_sub(self.freed_bytes.load(Ordering::Acquire))
     }
+}
+
+/// The size of records, from their bytes on disk and before compression.
+fn charged_bytes(stored_bytes: u64, plain_bytes: u64) -> u64 {
+    stored_bytes.max(plain_bytes.min(UNCOMPRESSED_BYTES_MAX))
 }
 
 #[cfg(test)]

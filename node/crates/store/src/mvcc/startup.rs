@@ -179,6 +179,7 @@ fn load(
         ledger: ValueLedger::for_memory(kuorum_base::machine::memory_bytes()),
         page_counts: PageCounts::new(),
         floor,
+        kept_deletes: parking_lot::Mutex::default(),
         written_bytes: AtomicU64::new(state.written_bytes),
         rewriting: parking_lot::Mutex::default(),
         checkpointing: parking_lot::Mutex::new(()),

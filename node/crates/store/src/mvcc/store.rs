@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 use crate::mvcc::filter::CompactionFloor;
 use crate::mvcc::hash;
 use crate::mvcc::historical_read::HistoricalRead;
+use crate::mvcc::kept_deletes::KeptDeletes;
 use crate::mvcc::key_index::{KeyIndex, KeyState};
 use crate::mvcc::key_range::{KeyRange, prefix_end};
 use crate::mvcc::large_values::ConversionCursor;
@@ -75,6 +76,8 @@ pub(super) struct StoreInner {
     pub(super) ledger: ValueLedger,
     pub(super) page_counts: PageCounts,
     pub(super) floor: CompactionFloor,
+    // A lock, since the disk thread replaces all its fields at once, and any thread reads them.
+    pub(super) kept_deletes: parking_lot::Mutex<KeptDeletes>,
     /// A physical compaction up to this revision may have begun, in this process or an earlier one.
     pub(super) compaction_begun: AtomicI64,
     /// Total bytes of records written, and total bytes that compactions made obsolete. The difference is in use.
@@ -292,7 +295,8 @@ impl Store {
                 return Err(ReadError::OverBudget);
             }
             let limit = if query.count_only { Some(0) } else { params.limit };
-            let removals = usize::try_from(self.0.storage.view().removal_count()).unwrap_or(usize::MAX);
+            let removals = self.0.storage.view().removal_count() + self.kept_deletes().count;
+            let removals = usize::try_from(removals).unwrap_or(usize::MAX);
             let historical = HistoricalRead { keys, at, limit, values, is_counted: params.is_counted, removals };
             let now = historical.capture(&published);
             drop(published);

@@ -162,7 +162,7 @@ impl TableSize {
     }
 
     /// The size of the blocks with records, which is all that fjall counts.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes + self.block.len() as u64
     }
 

@@ -68,6 +68,28 @@ fn removed_records_count_against_a_scan_and_cost_a_read_by_the_key_index_nothing
 }
 
 #[test]
+fn a_read_does_not_pay_for_the_deletes_of_the_compacted_revision() {
+    let (_dir, store, mut writer) = filled(2_000);
+    let mut txn = writer.txn();
+    assert_eq!(txn.delete_range(b"00001", b"02000"), 1_999);
+    let deleted = txn.finish();
+    for number in 0..20 {
+        let mut txn = writer.txn();
+        txn.put(format!("later/{number}").into(), "".into(), 0);
+        txn.finish();
+    }
+    writer.compact(deleted).unwrap();
+    writer.commit(LastApplied::default()).unwrap();
+    store.compact_physically(deleted, &mut || ()).unwrap();
+
+    let list = RangeQuery { revision: deleted.0, range_end: "02000".into(), ..all() };
+    for query in [RangeQuery { limit: 1, ..list.clone() }, RangeQuery { count_only: true, ..list.clone() }, list] {
+        let mut small = ReadBudget { keys: 100, ..ReadBudget::UNBOUNDED };
+        assert_eq!(store.range_within(&query, &mut small).unwrap().count, 1);
+    }
+}
+
+#[test]
 fn only_reads_that_may_exceed_the_scan_budget_are_refused() {
     let (_dir, store, writer) = filled(KEYS);
     let now = writer.revision().0;

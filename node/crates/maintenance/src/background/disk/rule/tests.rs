@@ -30,7 +30,7 @@ impl Model {
         let allocated_bytes = self.live_bytes + self.garbage.table_bytes + self.garbage.value_bytes;
         let live_table_bytes = if self.has_value_files { 0 } else { self.live_bytes };
         Facts {
-            sizes: StoreSizes { allocated_bytes, in_use_bytes: self.live_bytes },
+            sizes: StoreSizes { allocated_bytes, in_use_bytes: self.live_bytes, kept_delete_bytes: 0 },
             garbage: Garbage { live_table_bytes, ..self.garbage },
             versions: self.live_bytes / VERSION_BYTES,
             quota_bytes: self.quota_bytes,

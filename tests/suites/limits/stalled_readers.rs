@@ -63,16 +63,27 @@ impl Lists {
     /// Reads the rest, and returns the values of each.
     async fn finish(mut self) -> [Result<Vec<Bytes>, Status>; 2] {
         let values = |response: pb::RangeResponse| response.kvs.into_iter().map(|kv| kv.value).collect::<Vec<_>>();
-        let range = self.range.message().await;
+        let range = next_message(&mut self.range).await;
         let range = range.map(|message| values(pb::RangeResponse::decode(message.unwrap()).unwrap()));
         let mut streamed = Vec::new();
         let mut next = Ok(Some(self.first_chunk));
         while let Ok(Some(chunk)) = next {
             streamed.extend(values(pb::RangeStreamResponse::decode(chunk).unwrap().range_response.unwrap()));
-            next = self.stream.message().await;
+            next = next_message(&mut self.stream).await;
         }
         [range, next.map(|_| streamed)]
     }
+}
+
+/// The next message, or the member's own status. tonic hides that status if the response ends within a message.
+async fn next_message(response: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
+    let failure = match response.message().await {
+        Ok(message) => return Ok(message),
+        Err(failure) => failure,
+    };
+    let trailers = response.trailers().await?;
+    let sent = trailers.and_then(|trailers| Status::from_header_map(&trailers.into_headers()));
+    Err(sent.unwrap_or(failure))
 }
 
 /// Deletes all keys, and removes them from the store.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc::{self, ApiServer, BoundListeners, ClientOpener};
 use kuorum_api::service::authorization::Users;
-use kuorum_api::service::upgrade::LocalBuild;
+use kuorum_api::service::member_build::LocalBuild;
 use kuorum_api::service::{self, Node};
 use kuorum_base::machine;
 use kuorum_base::{fatal, info};
@@ -131,6 +131,7 @@ pub(super) fn node(
             token_provider: state.logins.clone(),
             bcrypt_cost: config.auth.bcrypt_cost,
             cert_auth: config.auth.names_by_certificate,
+            confirmation_turn: tokio::sync::Semaphore::new(1),
         },
         plugins: state.plugins.clone(),
         watch: store.hub.clone(),

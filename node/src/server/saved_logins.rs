@@ -83,7 +83,7 @@ impl LoginsFile {
         if saved.data_dir == self.data_dir {
             // A clock that was set back must not keep tokens alive either.
             let age_ms = unix_ms().abs_diff(saved.saved_ms);
-            self.tokens.restore(saved.logins.unwrap_or_default(), age_ms, now_ms(self.started));
+            self.tokens.restore(saved, age_ms, now_ms(self.started));
         }
         Ok(())
     }
@@ -110,8 +110,8 @@ impl LoginsFile {
 
     fn save(&mut self) {
         let saved_ms = unix_ms();
-        let logins = Some(self.tokens.list_all(now_ms(self.started)));
-        let encoded = SavedLogins { data_dir: self.data_dir, saved_ms, logins }.encode_to_vec();
+        let saved = self.tokens.save(now_ms(self.started));
+        let encoded = SavedLogins { data_dir: self.data_dir, saved_ms, ..saved }.encode_to_vec();
         let content = [&Sha256::digest(&encoded)[..], &encoded].concat();
         let saved = files::replace(&self.path, &self.path.with_extension("tmp"), &content, false);
         if let Err(error) = &saved

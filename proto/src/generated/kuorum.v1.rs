@@ -4871,6 +4871,9 @@ pub struct SavedLogins {
     pub saved_ms: u64,
     #[prost(message, optional, tag = "3")]
     pub logins: ::core::option::Option<Logins>,
+    /// The member had applied all entries that were committed this long before the save. 0 from older builds.
+    #[prost(uint64, tag = "4")]
+    pub behind_ms: u64,
 }
 impl ::prost::Name for SavedLogins {
     const NAME: &'static str = "SavedLogins";
@@ -5316,6 +5319,9 @@ pub struct MemberReport {
     /// The last one through this member, if it was within a day.
     #[prost(message, optional, tag = "48")]
     pub compaction_override: ::core::option::Option<CompactionOverride>,
+    /// Absent from older builds.
+    #[prost(message, optional, tag = "49")]
+    pub connections: ::core::option::Option<ClientConnections>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -5325,6 +5331,36 @@ impl ::prost::Name for MemberReport {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.MemberReport".into()
+    }
+}
+/// The connections to a member's client URLs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientConnections {
+    #[prost(uint64, tag = "1")]
+    pub open: u64,
+    /// The most that the member accepts.
+    #[prost(uint64, tag = "2")]
+    pub limit: u64,
+    /// The open connections that have no open call.
+    #[prost(uint64, tag = "3")]
+    pub idle: u64,
+    /// The IP address that has the most connections, and their number. Set only while connections are short.
+    #[prost(string, tag = "4")]
+    pub top_address: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub top_address_open: u64,
+    /// Whether the member's memory sets the limit. Otherwise its limit on open files does.
+    #[prost(bool, tag = "6")]
+    pub is_limited_by_memory: bool,
+}
+impl ::prost::Name for ClientConnections {
+    const NAME: &'static str = "ClientConnections";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.ClientConnections".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.ClientConnections".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::login::{Call, add_user, as_root, delete_user, enable, grant_role, log_in, make_all, told};
+use kuorum_tests::login::{
+    Call, add_user, as_root, delete_user, enable, grant_role, log_in, log_in_when_ready, make_all, told,
+};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{metric_sum, run_with};
 use kuorum_tests::subject::Subject;
@@ -70,6 +72,37 @@ async fn a_rolling_restart_keeps_the_tokens_that_no_change_has_ended() {
     member.start_ready().await;
     member.wait_for_log("the saved logins can't be read");
     eventually!(accepted(member, &tokens).await == [true, false, false], "the others have not told of their tokens");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_applies_a_login_late_revives_no_expired_token() {
+    let cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4", "--auth-token-ttl=3"]).await;
+    let late = cluster.members.iter().find(|member| !leads(member)).unwrap();
+    let others: Vec<&Member> = cluster.members.iter().filter(|member| member.id() != late.id()).collect();
+    late.signal("STOP");
+    let tokens = log_all_in(others[0]).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    late.signal("CONT");
+
+    // A member refuses a token only after it has applied the login. The later rounds follow an exchange of tokens.
+    eventually!(metric_sum(late, "etcd_debugging_auth_revision") > 1.0, "the member does not catch up");
+    log_in_when_ready(&late.client().channel, "root", "root").await;
+    for _ in 0..3 {
+        for member in [late, others[0], others[1]] {
+            assert_eq!(accepted(member, &tokens).await, [false; 3]);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_token_outlives_the_member_that_has_just_issued_it() {
+    let mut cluster = Cluster::started(&Subject::kuorum(), 3, &["--bcrypt-cost=4", "--auth-token-ttl=7200"]).await;
+    let tokens = log_all_in(&cluster.members[0]).await;
+    cluster.members[0].kill();
+    log_in_when_ready(&cluster.client(1).channel, "root", "root").await;
+    assert_eq!(accepted(&cluster.members[1], &tokens).await, [true; 3]);
 }
 
 fn leads(member: &Member) -> bool {

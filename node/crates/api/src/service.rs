@@ -17,7 +17,8 @@
 //! - [`activity`] samples the calls, for [`monitor`].
 //! - [`stream_slots`] limits the number of expensive streams, and [`request_budget`] the memory of requests.
 //! - [`peer_rpc`] carries the RPCs between members, and each service registers its handlers there. [`member_space`] and
-//!   [`plugin_health`] ask all members. [`peer_calls`] lends the RPCs to [`kuorum_lifecycle`].
+//!   [`plugin_health`] ask all members, and [`member_build`] one.
+//!   [`peer_calls`] lends the RPCs to [`kuorum_lifecycle`].
 //!
 //! Apart from open streams and that sample, handlers keep no state between requests.
 
@@ -43,6 +44,7 @@ pub mod lease;
 pub mod lock;
 pub mod logins;
 pub mod maintenance;
+pub mod member_build;
 mod member_space;
 pub mod monitor;
 mod peer_calls;
@@ -149,7 +151,7 @@ pub struct Settings {
 
 /// The facts and handles that concern only this member.
 pub struct OwnMember {
-    pub build: upgrade::LocalBuild,
+    pub build: member_build::LocalBuild,
     /// The state that the start has published. Its phase and figures may be out of date.
     pub state: SharedMemberState,
     /// Heals this member, and lets it leave.
@@ -208,11 +210,11 @@ fn peer_handlers() -> PeerHandlers {
     cluster::register_peer_handlers(&mut handlers);
     lease::register_peer_handlers(&mut handlers);
     logins::register_peer_handlers(&mut handlers);
+    member_build::register_peer_handlers(&mut handlers);
     member_space::register_peer_handlers(&mut handlers);
     monitor::register_peer_handlers(&mut handlers);
     peer_calls::register_peer_handlers(&mut handlers);
     plugin_health::register_peer_handlers(&mut handlers);
-    upgrade::register_peer_handlers(&mut handlers);
     handlers
 }
 

@@ -250,6 +250,7 @@ impl IoWorker {
             tokio::spawn(service::activity::keep_time(Arc::clone(&node)));
             tokio::spawn(service::monitor::run(Arc::clone(&node), becomes_true(self.opened)));
             tokio::spawn(service::backup::share_progress(Arc::clone(&node)));
+            tokio::spawn(service::logins::keep_current(Arc::clone(&node)));
             tokio::spawn(service::logins::keep_fetching(Arc::clone(&node)));
             tokio::spawn(service::full_disk::monitor(node));
         }

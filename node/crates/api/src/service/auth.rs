@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use kuorum_base::clock::unix_ms;
+use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
     AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -181,14 +181,17 @@ async fn log_in(node: &Node, caller: &Caller, author: Author) -> Result<String> 
             let (jwt, now) = (Arc::clone(jwt), unix_ms() / 1_000);
             Ok(node.pools.medium.run(JobOwner::of(node, caller), move || jwt.sign(&author, now)).await??)
         }
-        TokenProvider::Simple(_) => {
+        TokenProvider::Simple(tokens) => {
             let secret = token::secret(rand::random());
             let simple_token = token::for_entry(&secret, node.members.level());
             let login =
                 InternalAuthenticateRequest { name: author.user.clone(), password: String::new(), simple_token };
             let command = node.admitter.auth_change(AuthChange::Authenticate(login))?.with_author(author);
             match node.consensus.propose(command).await? {
-                Reply::Auth(Some(index)) => Ok(token::text(&secret, index)),
+                Reply::Auth(Some(index)) => {
+                    tokens.issue(index, now_ms(node.started));
+                    Ok(token::text(&secret, index))
+                }
                 other => Err(unexpected("a login", &other)),
             }
         }

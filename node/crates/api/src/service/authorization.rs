@@ -23,11 +23,12 @@ use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
+use tokio::sync::Semaphore;
 
 use super::caller::Caller;
 use super::jwt::Jwt;
 use super::thread_pool::JobOwner;
-use super::{Node, Result};
+use super::{Node, Result, logins};
 
 /// How long a call that must work without a quorum waits for the current users and roles.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +58,8 @@ pub struct Users {
     pub bcrypt_cost: u32,
     /// Whether a client without a token is authenticated by its certificate's common name.
     pub cert_auth: bool,
+    /// One permit, for asking the other members about a token.
+    pub confirmation_turn: Semaphore,
 }
 
 /// A passed permission check, and the user who passed it.
@@ -208,6 +211,7 @@ pub(super) async fn permit(
     match checked(node, caller, &check).await {
         Err(Refusal::Auth(_)) if node.consensus.status().leader.is_some() => {
             node.consensus.read_barrier().await?;
+            Box::pin(logins::confirm(node, caller)).await;
             checked(node, caller, &check).await
         }
         result => result,
@@ -287,8 +291,10 @@ pub(super) fn identify(node: &Node, caller: &Caller, users: &AuthState, lookup: 
         TokenProvider::Simple(tokens) => {
             match tokens.user_of(token, node.consensus.status().applied, now_ms(node.started), lookup) {
                 TokenStatus::User(user) => Ok(author_now(&user)),
-                // `permit` retries after a read barrier.
-                TokenStatus::NotApplied | TokenStatus::Invalid => Err(AuthError::BadToken),
+                // `permit` retries after a read barrier, and after it has asked the other members.
+                TokenStatus::NotApplied | TokenStatus::Unconfirmed(_) | TokenStatus::Invalid => {
+                    Err(AuthError::BadToken)
+                }
             }
         }
     }

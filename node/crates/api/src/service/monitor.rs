@@ -46,7 +46,7 @@ use super::backup::millis;
 use super::caller::Caller;
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::thread_pool::JobOwner;
-use super::{Node, Result, authorization, backup, keys, upgrade};
+use super::{Node, Result, authorization, backup, keys, member_build};
 
 /// A member that takes longer for an answer counts as unreachable.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -287,7 +287,7 @@ pub(super) async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberA
 }
 
 async fn ask(node: &Node, member: Member, request: &ReportRequest) -> MemberAnswer {
-    let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, upgrade::ask(node, member.id, Level(0))).await else {
+    let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, member_build::ask(node, member.id, Level(0))).await else {
         return MemberAnswer { member, is_reachable: false, build: None, report: None };
     };
     let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
@@ -400,6 +400,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         history_held_for: super::plugin::history_held_for(node),
         replaced_policies: history_hold::holders(&node.job_context()),
         compaction_override: node.loaded_plugins.overrides().recent(unix_ms()),
+        connections: None,
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
         is_stopping: node.own.lifecycle.condition.is_stopping(),

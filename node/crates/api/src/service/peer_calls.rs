@@ -11,7 +11,7 @@ use kuorum_state::cluster::{Level, MemberId};
 use kuorum_state::refusal::Refusal;
 
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_leader};
-use super::{Node, PeerLinks, Result, cluster, monitor, upgrade};
+use super::{Node, PeerLinks, Result, cluster, member_build, monitor};
 
 pub(super) fn register_peer_handlers(handlers: &mut PeerHandlers) {
     handlers.register(PeerMethod::Value, |node, request| Box::pin(fetch::serve(&node.own.lifecycle, request)));
@@ -37,7 +37,7 @@ impl PeerCalls for Node {
     fn has_repair(&self, member: MemberId) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             self.peers.transport.knows_levels(member).ok_or(Refusal::Unhealthy)?;
-            Ok(upgrade::ask(self, member, Level(0)).await?.is_some_and(|build| build.has_repair))
+            Ok(member_build::ask(self, member, Level(0)).await?.is_some_and(|build| build.has_repair))
         })
     }
 

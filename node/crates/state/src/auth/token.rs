@@ -4,6 +4,10 @@
 //! that entry. The index tells a member whether it has yet to apply the login. A token expires when it is unused
 //! for its TTL. Each member measures that by its own clock, passed in as `now_ms`. [`sharing`] carries tokens and their
 //! uses to other members, and across a restart. Only hashes leave this table.
+//!
+//! An entry has no time, and a member may apply it long after the login. So only the member that served a login starts
+//! its TTL at the present. All others start it at a time that is known to precede the login, until they hear better.
+//! No member's expiry of a token is therefore later than the true one, and members may adopt each other's.
 
 #[cfg(test)]
 mod model;
@@ -33,8 +37,10 @@ pub(crate) const SECRET_CHARS: usize = 16;
 const ALPHABET: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Marks a hash in a login's entry. A random part has only letters.
 pub(crate) const HASH_PREFIX: &str = "sha256:";
-/// The expiry of a token whose TTL has not begun, because apply has no clock.
+/// A time that is not set yet, because apply has no clock.
 const UNTIMED: u64 = 0;
+/// A time that has always passed.
+const LONG_AGO: u64 = 1;
 
 /// A random part has 91 bits, so a fast hash is safe.
 type SecretHash = [u8; 32];
@@ -73,6 +79,9 @@ pub enum TokenStatus {
     User(Arc<str>),
     /// This member has not applied the token's entry yet.
     NotApplied,
+    /// The token has expired for all that this member knows, but it may have applied the login late. Another member
+    /// may know when that took place.
+    Unconfirmed(Index),
     Invalid,
 }
 
@@ -98,6 +107,8 @@ struct TokenTable {
     auth_revision: u64,
     /// No applied login has a higher index.
     last_index: Index,
+    /// This member has applied all entries that were committed before this time.
+    current_ms: u64,
     /// False until the start has replayed the Raft log, whose logins may have expired long ago.
     is_settled: bool,
     /// The tokens of the last process, until the table is settled.
@@ -122,8 +133,11 @@ struct SimpleToken {
     /// The random part, once a client has sent it. It saves a hash for each request.
     verified: OnceLock<Box<str>>,
     user: Arc<str>,
-    /// [`UNTIMED`] until the first use or sweep.
+    /// [`UNTIMED`] for a login that the start has replayed, until the table is settled.
     expiry_ms: AtomicU64,
+    /// Until this time, an expired token is [unconfirmed](TokenStatus::Unconfirmed). That is one TTL after its entry was
+    /// applied, and [`UNTIMED`] until the next sweep.
+    doubt_ms: u64,
     /// The number of its last use, or of its login.
     last_use: AtomicU64,
 }
@@ -147,7 +161,11 @@ impl SimpleTokens {
         if table.tokens.len() >= TOKENS_MAX {
             table.evict();
         }
-        let token = SimpleToken::new(hash, user, table.next_use());
+        let mut token = SimpleToken::new(hash, user, table.next_use());
+        if table.is_settled {
+            token.expiry_ms = table.current_ms.saturating_add(table.ttl_ms).max(LONG_AGO).into();
+            token.doubt_ms = UNTIMED;
+        }
         table.tokens.insert(index, token);
     }
 
@@ -176,6 +194,27 @@ impl SimpleTokens {
 
     // ---- requests
 
+    /// Starts the TTL of a token whose login this member has just served.
+    pub fn issue(&self, index: Index, now_ms: u64) {
+        let table = self.0.read();
+        if let Some(token) = table.tokens.get(&index) {
+            token.expiry_ms.fetch_max(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
+        }
+    }
+
+    /// Notes that a read barrier has passed, which began at this time. Logins that are applied from now on are younger.
+    pub fn mark_current(&self, begun_ms: u64) {
+        let mut table = self.0.write();
+        table.current_ms = table.current_ms.max(begun_ms);
+    }
+
+    /// Notes that the other members were asked about an unconfirmed token.
+    pub fn end_doubt(&self, index: Index) {
+        if let Some(token) = self.0.write().tokens.get_mut(&index) {
+            token.doubt_ms = LONG_AGO;
+        }
+    }
+
     /// Looks a token up. `applied` is the last entry that this member has applied.
     pub fn user_of(&self, text: &str, applied: Index, now_ms: u64, lookup: TokenUse) -> TokenStatus {
         let Some((secret, index)) = text.split_once('.') else { return TokenStatus::Invalid };
@@ -184,10 +223,12 @@ impl SimpleTokens {
         let Some(token) = table.tokens.get(&index) else {
             return if index > applied { TokenStatus::NotApplied } else { TokenStatus::Invalid };
         };
-        let expiry_ms = token.expiry_ms.load(Ordering::Relaxed);
-        let is_expired = expiry_ms != UNTIMED && expiry_ms <= now_ms;
-        if is_expired || !token.has_secret(secret) {
+        if !token.has_secret(secret) {
             return TokenStatus::Invalid;
+        }
+        if !is_ahead(token.expiry_ms.load(Ordering::Relaxed), now_ms) {
+            let is_in_doubt = is_ahead(token.doubt_ms, now_ms);
+            return if is_in_doubt { TokenStatus::Unconfirmed(index) } else { TokenStatus::Invalid };
         }
         if lookup == TokenUse::Refresh {
             token.expiry_ms.store(now_ms.saturating_add(table.ttl_ms), Ordering::Relaxed);
@@ -196,7 +237,7 @@ impl SimpleTokens {
         TokenStatus::User(Arc::clone(&token.user))
     }
 
-    /// Starts the TTL of new tokens and removes expired ones. A thread with a clock must call it periodically.
+    /// Removes expired tokens. A thread with a clock must call it periodically.
     pub fn sweep(&self, now_ms: u64) {
         if now_ms < self.0.read().next_sweep_ms {
             return;
@@ -206,15 +247,19 @@ impl SimpleTokens {
         if !table.is_settled {
             return;
         }
-        let first_expiry_ms = now_ms.saturating_add(table.ttl_ms);
-        table.tokens.retain(|_, token| match *token.expiry_ms.get_mut() {
-            UNTIMED => {
-                *token.expiry_ms.get_mut() = first_expiry_ms;
-                true
+        let doubt_ms = now_ms.saturating_add(table.ttl_ms);
+        table.tokens.retain(|_, token| {
+            if token.doubt_ms == UNTIMED {
+                token.doubt_ms = doubt_ms;
             }
-            expiry_ms => expiry_ms > now_ms,
+            token.doubt_ms > now_ms || *token.expiry_ms.get_mut() > now_ms
         });
     }
+}
+
+/// Whether a time is still to come, or not set yet.
+fn is_ahead(time_ms: u64, now_ms: u64) -> bool {
+    time_ms == UNTIMED || time_ms > now_ms
 }
 
 impl SimpleToken {
@@ -224,6 +269,7 @@ impl SimpleToken {
             verified: OnceLock::new(),
             user: user.into(),
             expiry_ms: UNTIMED.into(),
+            doubt_ms: LONG_AGO,
             last_use: last_use.into(),
         }
     }
@@ -271,6 +317,7 @@ mod tests {
     fn tokens() -> (SimpleTokens, String) {
         let tokens = SimpleTokens::new(1_000);
         tokens.settle(Index::new(0));
+        tokens.mark_current(5_000);
         tokens.add(Index::new(7), &for_entry("abc", Level::MAX), "ann");
         (tokens, text("abc", Index::new(7)))
     }
@@ -280,6 +327,7 @@ mod tests {
         let (tokens, text) = tokens();
         let ann = TokenStatus::User("ann".into());
         assert_eq!(text, "abc.7");
+        tokens.sweep(5_000);
         for now_ms in [5_000, 5_999, 6_998] {
             assert_eq!(tokens.user_of(&text, Index::new(7), now_ms, TokenUse::Refresh), ann);
         }
@@ -296,6 +344,23 @@ mod tests {
         assert_eq!(tokens.user_of(&text, Index::new(7), 6_000, TokenUse::Refresh), TokenStatus::Invalid);
         tokens.sweep(6_000);
         assert!(tokens.0.read().tokens.is_empty());
+    }
+
+    #[test]
+    fn a_login_that_is_applied_late_counts_only_if_a_member_confirms_it() {
+        let (late, text) = tokens();
+        let status = |now_ms| late.user_of(&text, Index::new(7), now_ms, TokenUse::Refresh);
+        late.sweep(60_000);
+        assert_eq!(status(60_000), TokenStatus::Unconfirmed(Index::new(7)));
+        assert_eq!(late.user_of("abd.7", Index::new(7), 60_000, TokenUse::Refresh), TokenStatus::Invalid);
+        assert_eq!(late.list_all(60_000).logins, []);
+        late.end_doubt(Index::new(7));
+        assert_eq!(status(60_000), TokenStatus::Invalid);
+
+        let (origin, _) = tokens();
+        origin.issue(Index::new(7), 59_900);
+        assert!(late.adopt(origin.list_all(60_000), 60_000));
+        assert_eq!(status(60_899), TokenStatus::User("ann".into()));
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Simulates the token tables of three members, with crashes, stale files, Raft snapshots and delayed answers.
+//! Simulates the token tables of three members, with crashes, stale files, Raft snapshots, delayed answers and pauses.
 //!
 //! No member may accept a token that has ended. After an exchange of lists, each must accept all others.
 
-use kuorum_proto::kuorum::v1::{Logins, LoginsRequest};
+use kuorum_proto::kuorum::v1::{Logins, LoginsRequest, SavedLogins};
 use rand::prelude::*;
 
 use super::*;
@@ -29,7 +29,9 @@ struct World {
     /// The first entry has the index 1.
     log: Vec<Entry>,
     members: [SimpleTokens; 3],
-    files: [Option<DatedList>; 3],
+    files: [Option<(SavedLogins, u64)>; 3],
+    /// While the last member is cut off: the number of entries that it has applied.
+    cut_off_at: Option<usize>,
     answers: Vec<DatedList>,
 }
 
@@ -49,9 +51,24 @@ impl World {
         }
     }
 
+    fn connected(&self) -> &[SimpleTokens] {
+        if self.cut_off_at.is_some() { &self.members[..2] } else { &self.members }
+    }
+
+    /// Cuts the last member off, or lets it catch up.
+    fn switch_link(&mut self) {
+        let Some(applied) = self.cut_off_at.take() else {
+            self.cut_off_at = Some(self.log.len());
+            return;
+        };
+        for position in applied..self.log.len() {
+            self.apply(&self.members[2], position);
+        }
+    }
+
     fn commit(&mut self, entry: Entry) {
         self.log.push(entry);
-        for tokens in &self.members {
+        for tokens in self.connected() {
             self.apply(tokens, self.log.len() - 1);
         }
     }
@@ -70,8 +87,8 @@ impl World {
     /// The store has some of the log. A Raft snapshot may skip more, and the rest is replayed.
     fn restart(&mut self, member: usize, random: &mut StdRng) {
         let tokens = SimpleTokens::new(TTL_MS);
-        if let Some((list, saved_ms)) = self.files[member].clone() {
-            tokens.restore(list, self.now_ms - saved_ms, self.now_ms);
+        if let Some((saved, saved_ms)) = self.files[member].clone() {
+            tokens.restore(saved, self.now_ms - saved_ms, self.now_ms);
         }
         let mut applied = 0;
         for _ in 0..random.random_range(1..=2) {
@@ -84,11 +101,14 @@ impl World {
         }
         tokens.settle(index_at(self.log.len() - 1));
         self.members[member] = tokens;
+        if member == 2 {
+            self.cut_off_at = None;
+        }
     }
 
     /// Each member fetches the lists of all, in pages of one token.
     fn exchange(&self) {
-        for (from, to) in self.members.iter().flat_map(|from| self.members.iter().map(move |to| (from, to))) {
+        for (from, to) in self.connected().iter().flat_map(|from| self.connected().iter().map(move |to| (from, to))) {
             let mut next = Some(0);
             while let Some(from_index) = next {
                 let page = from.list(&LoginsRequest { idle_ms_max: u64::MAX, from_index }, self.now_ms, 1);
@@ -100,23 +120,32 @@ impl World {
 
     fn accepts(&self, member: usize, position: usize, lookup: TokenUse) -> bool {
         let token = text(SECRET, index_at(position));
-        self.members[member].user_of(&token, index_at(self.log.len()), self.now_ms, lookup) != TokenStatus::Invalid
+        let status = self.members[member].user_of(&token, index_at(self.log.len()), self.now_ms, lookup);
+        matches!(status, TokenStatus::User(_))
     }
 
     fn step(&mut self, random: &mut StdRng) {
         self.now_ms += STEP_MS;
         let member = random.random_range(0..3);
+        let serving = random.random_range(0..self.connected().len());
+        if random.random() {
+            self.members[serving].mark_current(self.now_ms);
+        }
         let user = USERS[random.random_range(0..USERS.len())];
         let position = random.random_range(self.log.len().saturating_sub(8)..self.log.len());
-        match random.random_range(0..24) {
+        match random.random_range(0..25) {
             0 => self.change(InvalidatedTokens::All),
             1 => self.change(InvalidatedTokens::User(user.to_owned())),
             2 => self.change(InvalidatedTokens::Nobody),
-            3..8 => self.commit(Entry::Login { user, used_ms: Some(self.now_ms) }),
-            8..12 => self.files[member] = Some((self.members[member].list_all(self.now_ms), self.now_ms)),
+            3..8 => {
+                self.commit(Entry::Login { user, used_ms: Some(self.now_ms) });
+                self.members[serving].issue(index_at(self.log.len() - 1), self.now_ms);
+            }
+            8..12 => self.files[member] = Some((self.members[member].save(self.now_ms), self.now_ms)),
             12..16 => self.restart(member, random),
+            16 => self.switch_link(),
             _ => {
-                if self.accepts(member, position, TokenUse::Refresh)
+                if self.accepts(serving, position, TokenUse::Refresh)
                     && let Entry::Login { used_ms: Some(used_ms), .. } = &mut self.log[position]
                 {
                     *used_ms = self.now_ms;
@@ -137,15 +166,18 @@ fn members_accept_exactly_the_tokens_that_have_not_ended() {
         let mut random = StdRng::seed_from_u64(seed);
         let members = [(); 3].map(|()| SimpleTokens::new(TTL_MS));
         members.iter().for_each(|tokens| tokens.settle(Index::new(0)));
-        let mut world = World { now_ms: 0, log: Vec::new(), members, files: Default::default(), answers: Vec::new() };
+        let files = Default::default();
+        let mut world = World { now_ms: 0, log: Vec::new(), members, files, cut_off_at: None, answers: Vec::new() };
         world.change(InvalidatedTokens::Nobody);
         for _ in 0..100 {
             world.step(&mut random);
             for (position, entry) in world.log.iter().enumerate() {
                 let Entry::Login { used_ms, .. } = entry else { continue };
                 let is_valid = used_ms.is_some_and(|used_ms| world.now_ms < used_ms + TTL_MS);
-                let accepted = [0, 1, 2].map(|member| world.accepts(member, position, TokenUse::Check));
-                assert_eq!(accepted, [is_valid; 3], "seed {seed}, entry {position}, at {} ms", world.now_ms);
+                for member in 0..world.connected().len() {
+                    let is_accepted = world.accepts(member, position, TokenUse::Check);
+                    assert_eq!(is_accepted, is_valid, "seed {seed}, entry {position}, at {} ms", world.now_ms);
+                }
             }
         }
     }

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kuorum_proto::kuorum::v1::{Login, Logins, LoginsRequest};
+use kuorum_proto::kuorum::v1::{Login, Logins, LoginsRequest, SavedLogins};
 use kuorum_wal::Index;
 use prost::Message as _;
 
@@ -24,6 +24,8 @@ pub(super) struct SavedTokens {
     list: Logins,
     /// The expiry of a token that was used at the time of the save.
     expiry_ms: u64,
+    /// As in [`SavedLogins`].
+    behind_ms: u64,
 }
 
 impl SimpleTokens {
@@ -54,11 +56,11 @@ impl SimpleTokens {
             Logins { auth_revision: table.auth_revision, last_index: table.last_index.get(), ..Logins::default() };
         let mut bytes = 0;
         for (index, token) in table.tokens.range(Index::new(request.from_index)..) {
-            let idle_ms = match token.expiry_ms.load(Ordering::Relaxed) {
-                UNTIMED if table.is_settled => 0,
-                expiry_ms if expiry_ms <= now_ms => continue,
-                expiry_ms => table.ttl_ms.saturating_sub(expiry_ms - now_ms),
-            };
+            let expiry_ms = token.expiry_ms.load(Ordering::Relaxed);
+            if expiry_ms <= now_ms {
+                continue;
+            }
+            let idle_ms = table.ttl_ms.saturating_sub(expiry_ms - now_ms);
             if idle_ms > request.idle_ms_max {
                 continue;
             }
@@ -86,23 +88,32 @@ impl SimpleTokens {
         true
     }
 
-    /// Takes the list that the last process saved `age_ms` ago. Call it before any entry is applied.
-    pub fn restore(&self, list: Logins, age_ms: u64, now_ms: u64) {
+    /// Returns what the next process needs. The caller adds the data directory and the time.
+    pub fn save(&self, now_ms: u64) -> SavedLogins {
+        // Read first, so that the list has all logins from before that time.
+        let behind_ms = now_ms.saturating_sub(self.0.read().current_ms);
+        SavedLogins { logins: Some(self.list_all(now_ms)), behind_ms, ..SavedLogins::default() }
+    }
+
+    /// Takes what the last process saved `age_ms` ago. Call it before any entry is applied.
+    pub fn restore(&self, saved: SavedLogins, age_ms: u64, now_ms: u64) {
+        let list = saved.logins.unwrap_or_default();
         let mut table = self.0.write();
         assert!(!table.is_settled && table.tokens.is_empty(), "tokens are restored after the start");
         table.last_index = Index::new(list.last_index);
         let expiry_ms = now_ms.saturating_add(table.ttl_ms).saturating_sub(age_ms);
-        table.saved = Some(SavedTokens { list, expiry_ms });
+        table.saved = Some(SavedTokens { list, expiry_ms, behind_ms: saved.behind_ms });
     }
 
-    /// Ends the start. A replayed login that the last save had not seen counts from that save. Any other whose age is
-    /// still unknown has expired.
+    /// Ends the start. A replayed login that the last save had not seen counts from the time up to which that process
+    /// was current. Any other whose age is still unknown has expired.
     pub fn settle(&self, applied: Index) {
         let mut table = self.0.write();
         table.last_index = table.last_index.max(applied);
         if let Some(saved) = table.saved.take() {
+            let expiry_ms = saved.expiry_ms.saturating_sub(saved.behind_ms);
             for (_, token) in table.tokens.range(Index::new(saved.list.last_index).next()..) {
-                token.expiry_ms.fetch_max(saved.expiry_ms, Ordering::Relaxed);
+                token.expiry_ms.fetch_max(expiry_ms, Ordering::Relaxed);
             }
         }
         table.tokens.retain(|_, token| *token.expiry_ms.get_mut() != UNTIMED);

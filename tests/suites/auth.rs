@@ -3,6 +3,7 @@
 mod audit_log;
 mod cross_origin;
 mod mutual_tls;
+mod old_watch_streams;
 mod replicated_users;
 mod rpc_sweep;
 mod simple_tokens;

@@ -72,7 +72,7 @@ async fn until_queued(channel: &Channel, keys: i64, revision: i64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
-    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4", "--auth-token-ttl=4"]).await;
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
     let channel = member.client().channel;
     prepare(&channel, 6).await;
     make_all(&channel, &[add_role("queue"), grant_permission("queue", Readwrite, "q/", "q0")], None).await;
@@ -93,8 +93,12 @@ async fn a_waiter_that_has_lost_its_rights_leaves_no_key() {
     }
     as_root(&channel, &delete_user("deleted")).await;
     as_root(&channel, &revoke_role("revoked", "queue")).await;
-    // The tokens end.
-    sleep(Duration::from_secs(5)).await;
+    // That ends their tokens.
+    for name in ["impatient", "patient"] {
+        let change =
+            pb::AuthUserChangePasswordRequest { name: name.into(), password: "new".into(), ..Default::default() };
+        as_root(&channel, &Call::new("/etcdserverpb.Auth/UserChangePassword", &change)).await;
+    }
     waiters.remove(3).iter().for_each(JoinHandle::abort);
     // That wakes the one behind it, which fails and goes as well.
     until_queued(&channel, 8, 0).await;

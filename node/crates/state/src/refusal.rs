@@ -82,6 +82,9 @@ pub enum Refusal {
     /// Too few voters have started for the change to leave a quorum.
     NotEnoughStarted,
 
+    /// The login of a watch stream no longer holds, for this reason. A new stream with a new login may succeed.
+    StreamLoginEnded(auth::AuthError),
+
     /// The memory budget for unread responses is exhausted.
     BudgetExhausted,
     /// All permits for an expensive kind of stream are taken.

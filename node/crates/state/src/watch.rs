@@ -490,6 +490,11 @@ impl WatchRequests {
         self.send(WatchInput::HalfClosed(self.stream), 0);
     }
 
+    /// Ends the stream after a last progress notification for each watcher.
+    pub fn end(&self) {
+        self.send(WatchInput::End(self.stream), 0);
+    }
+
     fn send(&self, input: WatchInput, more_bytes: usize) {
         let bytes = size_of::<WatchMessage>() + more_bytes;
         self.outbox.add_request(bytes);

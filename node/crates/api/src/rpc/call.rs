@@ -1,6 +1,7 @@
 //! One gRPC call: its metadata, deadline, preconditions and metrics.
 
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,6 +34,8 @@ const VERSION_BYTES_MAX: usize = 32;
 const OTHER_VERSION: &str = "other";
 /// The size of the longest valid token.
 const TOKEN_BYTES_MAX: usize = 8 << 10;
+/// The protobuf package of the services that etcd does not have.
+const OWN_PACKAGE: &str = "kuorum.";
 
 pub(super) type AbortFuture = BoxFuture<'static, RpcError>;
 
@@ -45,6 +48,8 @@ pub(super) struct Call {
     pub(super) method: Method,
     pub(super) deadline: Option<Instant>,
     pub(super) encoding: Encoding,
+    /// Whether the client states its API version, as only etcd's Go client does.
+    pub(super) is_go_client: bool,
     requires_leader: bool,
     /// The client's API version, as an index into this I/O worker's counters. `None` when it is not valid UTF-8.
     version: Option<usize>,
@@ -100,6 +105,7 @@ impl Call {
             method,
             deadline: deadline(metadata.timeout)?,
             encoding: Encoding::Identity,
+            is_go_client: metadata.version.is_some(),
             requires_leader: metadata.requires_leader == Some(b"true"),
             version,
         };
@@ -140,11 +146,26 @@ impl Call {
         Ok(service::authorization::authorize_method(&self.api.node, &self.caller, self.method).await?)
     }
 
+    /// Must be polled for as long as a call waits that may never end. It keeps the caller's token alive, except for
+    /// Kuorum's own streams, which are to end with their login.
+    pub(super) fn while_lasting(&self) -> impl Future<Output = Infallible> + use<> {
+        let (api, caller) = (Arc::clone(&self.api), Arc::clone(&self.caller));
+        let is_own = self.method.service().starts_with(OWN_PACKAGE);
+        async move {
+            if is_own {
+                return std::future::pending().await;
+            }
+            service::authorization::keep_logged_in(&api.node, &caller).await
+        }
+    }
+
     /// Resolves when a stream must be aborted: at shutdown, on loss of a required leader, or at the deadline.
     pub(super) fn aborted(&self) -> AbortFuture {
         let (api, requires_leader, deadline) = (Arc::clone(&self.api), self.requires_leader, self.deadline);
+        let lasting = self.while_lasting();
         Box::pin(async move {
             tokio::select! {
+                never = lasting => match never {},
                 () = becomes_true(api.stopping.clone()) => Refusal::Stopped.into(),
                 () = loses_leader(&api), if requires_leader => Refusal::NoLeader.into(),
                 () = tokio::time::sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {

@@ -201,9 +201,11 @@ where
     W: Future<Output = Result<A, Refusal>> + Send,
 {
     let stopping = call.api.stopping.clone();
+    let lasting = call.while_lasting();
     unary(call, messages, |node, caller, request| async move {
         tokio::select! {
             response = handler(node, caller, request) => response,
+            never = lasting => match never {},
             () = async {
                 becomes_true(stopping).await;
                 // Long enough to finish creating the key, which can be deleted only then.

@@ -9,6 +9,7 @@
 //! A permission may be stale too. Apply checks writes and changes of users again. Other administrative calls go through
 //! [`confirm_root`] or one of its variants, even while authentication seems to be off.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -362,6 +363,31 @@ pub(super) fn refuse_read(node: &Node, caller: &Caller, key: &[u8], range_end: &
     let permitted = author
         .and_then(|author| PermissionCheck::new(&users, &author, &node.leases).keys(KeyAccess::Read, key, range_end));
     permitted.err().map(Refusal::from)
+}
+
+/// Whether local state shows that the caller is logged in at the current auth revision, or need not be.
+pub(super) fn has_current_login(node: &Node, caller: &Caller) -> bool {
+    let users = node.users.auth.view();
+    identify(node, caller, &users, TokenUse::Check).is_ok_and(|author| users.rights(&author).is_ok())
+}
+
+/// Whether the caller has a valid JWT that was issued within the last seconds.
+pub(super) fn has_fresh_jwt(node: &Node, caller: &Caller) -> bool {
+    let (TokenProvider::Signed(jwt), Some(token)) = (&node.users.token_provider, &caller.token) else { return false };
+    jwt.is_fresh(token, unix_ms() / 1_000) && current_user(node, caller).is_some()
+}
+
+/// Keeps the caller's simple token from expiring, for as long as this future is polled.
+pub(crate) async fn keep_logged_in(node: &Node, caller: &Caller) -> Infallible {
+    if let Some(tokens) = node.users.token_provider.tokens()
+        && caller.token.is_some()
+    {
+        loop {
+            tokio::time::sleep(Duration::from_millis(tokens.refresh_interval_ms())).await;
+            known_name(node, caller, TokenUse::Refresh);
+        }
+    }
+    std::future::pending().await
 }
 
 /// Authenticates the caller of a stream whose later checks use local state only. A token that is invalid here is never

@@ -31,6 +31,9 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
             let (code, text) = auth_text(*refused);
             (code, Cow::Borrowed(text))
         }
+        Refusal::StreamLoginEnded(reason) => {
+            (Code::Unavailable, format!("{}; log in again, and open a new watch stream", auth_text(*reason).1).into())
+        }
         Refusal::Plugin(refused) => (plugin_code(refused), format!("kuorum: {refused}").into()),
         Refusal::Level(refused) => (Code::FailedPrecondition, format!("kuorum: {refused}").into()),
         Refusal::OverLimit(over) => (Code::ResourceExhausted, format!("kuorum: {over}").into()),
@@ -151,6 +154,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)
         | Refusal::Auth(_)
+        | Refusal::StreamLoginEnded(_)
         | Refusal::Plugin(_)
         | Refusal::Denied(_)
         | Refusal::NoVerdict(_)

@@ -22,6 +22,8 @@ use sha2::{Sha256, Sha384, Sha512};
 
 /// Capacity of the cache. Only tokens with a valid signature enter it, so an attacker cannot choose their size.
 const CACHED_MAX: usize = 4_096;
+/// A token that is younger than this was most likely issued for the call that it comes with.
+const FRESH_SECONDS_MAX: u64 = 10;
 /// Signed and verified at startup, to check that the two keys match.
 const SAMPLE: &[u8] = b"kuorum";
 
@@ -101,6 +103,14 @@ impl Jwt {
 
     pub(crate) fn is_cached(&self, token: &str) -> bool {
         self.verified.get(token).is_some()
+    }
+
+    /// Whether a verified token was issued within the last seconds.
+    pub(crate) fn is_fresh(&self, token: &str, now_unix_s: u64) -> bool {
+        let Some(exp) = self.verified.get(token).and_then(|claims| claims.exp) else { return false };
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a time that is none is 0")]
+        let issued_unix_s = (exp as u64).saturating_sub(self.ttl_seconds);
+        issued_unix_s.abs_diff(now_unix_s) <= FRESH_SECONDS_MAX
     }
 
     /// Returns the token's user and auth revision. `None` if it is forged, expired or not yet valid.

@@ -172,7 +172,8 @@ impl LocalWatch {
         let (requests, responses) = client.node.watch.open();
         let create = WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() };
         let request_union = Some(watch_request::RequestUnion::CreateRequest(create));
-        watch::handle(&client.node, &client.caller, &requests, WatchRequest { request_union });
+        let request = WatchRequest { request_union };
+        watch::handle(&client.node, &client.caller, &requests, request, watch::OnEndedLogin::RefuseWatcher);
         Self { _requests: requests, responses }
     }
 

@@ -2,33 +2,81 @@
 
 use kuorum_proto::etcdserverpb::WatchRequest;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
+use kuorum_state::auth::AuthError;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::WatchRequests;
 
 use super::caller::Caller;
 use super::{Node, authorization, errors};
 
-/// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller
-/// may not read the keys.
-pub(crate) fn handle(node: &Node, caller: &Caller, requests: &WatchRequests, request: WatchRequest) -> Option<Refusal> {
-    match request.request_union {
-        Some(RequestUnion::CreateRequest(create)) => {
-            // etcd checks the revision before the permission.
-            let refusal = (create.start_revision >= 0)
-                .then(|| authorization::refuse_read(node, caller, &create.key, &create.range_end))
-                .flatten();
-            match &refusal {
-                None => requests.create(create),
-                Some(refusal) => {
-                    let (code, text) = errors::describe(refusal);
-                    requests.refuse(format!("rpc error: code = {code:?} desc = {text}"));
-                }
-            }
-            return refusal;
+/// What happens when a stream asks for a new watcher after its login has ended.
+///
+/// A stream keeps the token that it was opened with. etcd's Go client puts all its watchers on one stream, and logs in
+/// again only for a new one. So after a refusal, it could never watch again. jetcd has a stream for each watcher, and
+/// logs in again only after a refusal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnEndedLogin {
+    /// As in etcd.
+    RefuseWatcher,
+    /// The client then resumes its watchers on a new stream.
+    EndStream,
+}
+
+impl OnEndedLogin {
+    /// Decides for a gRPC stream that has just been opened. A client that comes back with the same token is refused the
+    /// second time, so it can't loop.
+    pub(crate) fn of_stream(node: &Node, caller: &Caller, is_go_client: bool) -> Self {
+        // Users or roles may have changed between the Go client's login and its stream.
+        if authorization::has_current_login(node, caller) || is_go_client && authorization::has_fresh_jwt(node, caller)
+        {
+            Self::EndStream
+        } else {
+            Self::RefuseWatcher
         }
-        Some(RequestUnion::CancelRequest(cancel)) => requests.cancel(cancel.watch_id),
-        Some(RequestUnion::ProgressRequest(_)) => requests.request_progress(),
-        None => {}
     }
-    None
+}
+
+/// Handles one request of a watch stream. An empty request is ignored, as in etcd. Returns the refusal if the caller
+/// may not read the keys. After `StreamLoginEnded`, the stream ends.
+pub(crate) fn handle(
+    node: &Node,
+    caller: &Caller,
+    requests: &WatchRequests,
+    request: WatchRequest,
+    on_ended_login: OnEndedLogin,
+) -> Option<Refusal> {
+    let create = match request.request_union? {
+        RequestUnion::CreateRequest(create) => create,
+        RequestUnion::CancelRequest(cancel) => {
+            requests.cancel(cancel.watch_id);
+            return None;
+        }
+        RequestUnion::ProgressRequest(_) => {
+            requests.request_progress();
+            return None;
+        }
+    };
+    // etcd checks the revision before the permission.
+    let refusal = if create.start_revision < 0 {
+        None
+    } else {
+        authorization::refuse_read(node, caller, &create.key, &create.range_end)
+    };
+    match refusal {
+        None => {
+            requests.create(create);
+            None
+        }
+        Some(Refusal::Auth(reason @ (AuthError::BadToken | AuthError::OldRevision | AuthError::NoName)))
+            if on_ended_login == OnEndedLogin::EndStream =>
+        {
+            requests.end();
+            Some(Refusal::StreamLoginEnded(reason))
+        }
+        Some(refusal) => {
+            let (code, text) = errors::describe(&refusal);
+            requests.refuse(format!("rpc error: code = {code:?} desc = {text}"));
+            Some(refusal)
+        }
+    }
 }

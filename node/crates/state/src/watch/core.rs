@@ -81,6 +81,8 @@ pub(super) enum WatchInput {
     Progress(StreamId),
     /// The client has half-closed the stream.
     HalfClosed(StreamId),
+    /// The client is to resume its watchers on another stream.
+    End(StreamId),
     /// A full outbox has drained, so the stream's unsynced watchers can catch up.
     Drained(StreamId),
     Close(StreamId),
@@ -189,6 +191,7 @@ impl WatchCore {
             WatchInput::Cancel { stream, id } => self.cancel(stream, WatchId(id)),
             WatchInput::Progress(stream) => self.handle_progress_request(stream),
             WatchInput::HalfClosed(stream) => self.half_close(stream),
+            WatchInput::End(stream) => self.end_with_progress(stream),
             WatchInput::Drained(stream) => self.resume(stream),
             WatchInput::Close(stream) => self.close(stream),
             WatchInput::Tick { now_ms } => self.tick(now_ms),
@@ -353,6 +356,21 @@ impl WatchCore {
             stream.outbox.end();
             self.close(id);
         }
+    }
+
+    /// Ends a stream, and first tells each synced watcher how far it has got. A client would otherwise resume a watcher
+    /// of a quiet key at its last event, which may be compacted.
+    fn end_with_progress(&mut self, id: StreamId) {
+        let Some(stream) = self.streams.get_mut(&id) else { return };
+        let header = self.header_fields.header(self.revision.0);
+        // Not one notification for the whole stream: Node's etcd3 throws an exception for the id of that.
+        for (watch_id, number) in stream.watchers() {
+            if !stream.full && is_synced_at(&self.watchers[&number], self.revision) {
+                stream.send_progress(watch_id, header, &self.options);
+            }
+        }
+        stream.outbox.end();
+        self.close(id);
     }
 
     /// Closes every stream, because the node stops.

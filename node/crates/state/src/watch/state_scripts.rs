@@ -417,6 +417,7 @@ impl ScriptRunner {
             "cancel" => parts.watch.handle(WatchInput::Cancel { stream, id: args.number(1).unwrap_or(0) }),
             "progress" => parts.watch.handle(WatchInput::Progress(stream)),
             "asked-all" => parts.watch.handle(WatchInput::HalfClosed(stream)),
+            "end" => parts.watch.handle(WatchInput::End(stream)),
             "ended" => return Ok(if outbox.has_ended() { "yes" } else { "no" }.to_owned()),
             "tick" => {
                 parts.watch.handle(WatchInput::Tick { now_ms: u64::try_from(args.number(1).unwrap_or(0))? });
@@ -508,7 +509,7 @@ impl Runner for ScriptRunner {
                 self.apply_entry(EntryKind::ConfChange, change.encode(0))
             }
             "watch" | "cancel" | "progress" | "tick" | "catch-up" | "catch-up-once" | "events" | "count" | "close"
-            | "drained" | "look-for-memory" | "asked-all" | "ended" => self.watch(&command.name, &args),
+            | "drained" | "look-for-memory" | "asked-all" | "end" | "ended" => self.watch(&command.name, &args),
             "stream-bytes" => {
                 self.stream_bytes_max = usize::try_from(args.number(0).unwrap_or(0))?;
                 self.open();

@@ -196,6 +196,11 @@ impl WatchStream {
         self.watchers.get(&id).copied().flatten()
     }
 
+    /// The id and the number of each watcher.
+    pub(super) fn watchers(&self) -> Vec<(WatchId, u64)> {
+        self.watchers.iter().filter_map(|(id, number)| Some((*id, (*number)?))).collect()
+    }
+
     pub(super) fn into_watchers(self) -> impl Iterator<Item = u64> {
         self.watchers.into_values().flatten()
     }

@@ -33,7 +33,8 @@ use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::range_stream::RangeStream;
 use crate::service::snapshot::SnapshotStream;
 use crate::service::stream_rights::StreamRights;
-use crate::service::{self, Node};
+use crate::service::watch::OnEndedLogin;
+use crate::service::{self, Node, errors};
 
 /// The result of one step of a stream: one or more messages, already counted, or the end of the call.
 pub(super) type Step = Result<Option<BodyChunk>, RpcError>;
@@ -269,9 +270,16 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         return refuse(recorder, &Refusal::TooManyRequests.into());
     };
     requests.set_owner(service::activity::name(&node, &call.caller), caller.peer.port());
+    // No client of the gateway resumes its watchers.
+    let on_ended_login = if messages.is_json() {
+        OnEndedLogin::RefuseWatcher
+    } else {
+        OnEndedLogin::of_stream(&node, &caller, call.is_go_client)
+    };
     let abort = call.aborted();
     let client = call.client;
-    respond(WatchSteps { node, caller, client, requests, responses, messages, half_closed: false, abort }, recorder)
+    let input = WatchInput::Open;
+    respond(WatchSteps { node, caller, client, requests, responses, messages, input, on_ended_login, abort }, recorder)
 }
 
 struct WatchSteps {
@@ -281,9 +289,19 @@ struct WatchSteps {
     requests: WatchRequests,
     responses: WatchResponses,
     messages: Messages,
-    /// The client has closed its half of the stream, but still reads responses.
-    half_closed: bool,
+    input: WatchInput,
+    on_ended_login: OnEndedLogin,
     abort: AbortFuture,
+}
+
+/// The state of the client's half of a watch stream.
+#[derive(PartialEq, Eq)]
+enum WatchInput {
+    Open,
+    /// The client has closed it, but still reads responses.
+    HalfClosed,
+    /// It is no longer read. The stream ends with this refusal, after its queued responses.
+    Refused(Refusal),
 }
 
 impl WatchSteps {
@@ -298,12 +316,15 @@ impl WatchSteps {
         next(messages, recorder).await
     }
 
-    fn handle(&self, request: WatchRequest, recorder: &CallRecorder) {
+    fn handle(&mut self, request: WatchRequest, recorder: &CallRecorder) {
         let is_create = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
         let audited = recorder.audited().filter(|_| is_create).map(|audited| (audited, request.encode_to_vec()));
-        let refusal = service::watch::handle(&self.node, &self.caller, &self.requests, request);
+        let refusal = service::watch::handle(&self.node, &self.caller, &self.requests, request, self.on_ended_login);
         if let Some((audited, request)) = audited {
-            audited.record_watch(&request, refusal.map_or(Code::Ok, |refusal| RpcError::from(refusal).status().code()));
+            audited.record_watch(&request, refusal.as_ref().map_or(Code::Ok, |refusal| errors::describe(refusal).0));
+        }
+        if let Some(refusal @ Refusal::StreamLoginEnded(_)) = refusal {
+            self.input = WatchInput::Refused(refusal);
         }
     }
 
@@ -326,13 +347,14 @@ impl WatchSteps {
 impl ResponseSteps for WatchSteps {
     async fn step(&mut self, recorder: &CallRecorder) -> Step {
         loop {
+            let is_open = self.input == WatchInput::Open;
             tokio::select! {
                 error = &mut self.abort => return Err(error),
-                request = Self::request(&self.requests, &mut self.messages, recorder), if !self.half_closed => {
+                request = Self::request(&self.requests, &mut self.messages, recorder), if is_open => {
                     match request? {
                         Some(request) => self.handle(request, recorder),
                         None => {
-                            self.half_closed = true;
+                            self.input = WatchInput::HalfClosed;
                             // A gRPC stream stays open, as in etcd: jetcd takes its end for that of a live watch.
                             if self.messages.is_json() {
                                 self.requests.half_close();
@@ -341,10 +363,11 @@ impl ResponseSteps for WatchSteps {
                     }
                 }
                 response = self.responses.next_run(event_batch::OWN_BYTES_MAX) => {
-                    return match response {
-                        Some(first) => Ok(Some(self.batch(first, recorder))),
-                        None if self.responses.has_ended() => Ok(None),
-                        None => Err(Refusal::Stopped.into()),
+                    return match (response, &self.input) {
+                        (Some(first), _) => Ok(Some(self.batch(first, recorder))),
+                        (None, WatchInput::Refused(refusal)) => Err(refusal.clone().into()),
+                        (None, _) if self.responses.has_ended() => Ok(None),
+                        (None, _) => Err(Refusal::Stopped.into()),
                     };
                 }
             }

@@ -34,6 +34,11 @@ impl SimpleTokens {
         (self.0.read().ttl_ms / SHARES_PER_TTL).clamp(SHARE_INTERVAL_MS_MIN, SHARE_INTERVAL_MS_MAX)
     }
 
+    /// How often an open call must use its token, so that the token expires nowhere.
+    pub fn refresh_interval_ms(&self) -> u64 {
+        (self.0.read().ttl_ms / SHARES_PER_TTL).max(SHARE_INTERVAL_MS_MIN)
+    }
+
     /// Changes with each login, and with each change of users or roles. `None` until the table is settled.
     pub fn version(&self) -> Option<(u64, Index)> {
         let table = self.0.read();

@@ -9,7 +9,7 @@
 //! - [`http2`] runs h2. [`inbound`] and [`authority`] rewrite its input, and [`outbound`] buffers its output.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in
 //!   JSON.
-//! - [`reply`] frames responses, and [`audited`] reports calls to the audit log.
+//! - [`reply`] frames responses. [`recorder`] counts calls, also for [`audited`] and [`limit_log`].
 //!
 //! gRPC framing is our own, on top of h2. hyper serves HTTP/1.1. Only the status type comes from tonic.
 //!
@@ -34,12 +34,14 @@ mod grpc;
 mod http2;
 mod inbound;
 mod io_workers;
+mod limit_log;
 mod listen;
 mod listener;
 mod outbound;
 mod partial;
 mod peek;
 mod pending_connections;
+mod recorder;
 mod rejections;
 mod reply;
 mod request_body;

@@ -28,8 +28,8 @@ use ::metrics::Counter;
 pub use backup::BackupMetrics;
 pub use failing::FailingPlugin;
 pub use group::{
-    ClientBufferMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics, RepairMetrics,
-    ServerMetrics, WatchLagMetrics, WatchMetrics,
+    ClientBufferMetrics, ClientLimitMetrics, ClientMetrics, DiskMetrics, HealthMetrics, LeaseMetrics, MvccMetrics,
+    RepairMetrics, ServerMetrics, WatchLagMetrics, WatchMetrics,
 };
 use latency::Latencies;
 pub use method::{CODES, MethodCounts};
@@ -61,6 +61,7 @@ pub struct Metrics {
     // A lock, since any I/O worker may assess the cluster.
     failing: Mutex<BTreeSet<FailingPlugin>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
+    client_limits: OnceLock<ClientLimitMetrics>,
     watch_lag: OnceLock<WatchLagMetrics>,
     repairs: OnceLock<RepairMetrics>,
     audit_lines_lost: OnceLock<Counter>,
@@ -176,6 +177,7 @@ impl Metrics {
             alarms: Mutex::default(),
             failing: Mutex::default(),
             client_buffer: OnceLock::new(),
+            client_limits: OnceLock::new(),
             watch_lag: OnceLock::new(),
             repairs: OnceLock::new(),
             audit_lines_lost: OnceLock::new(),
@@ -314,6 +316,16 @@ impl Metrics {
     /// The series of the bytes buffered for clients. They have Kuorum's own names and appear with the first call.
     pub fn client_buffer(&self) -> &ClientBufferMetrics {
         self.client_buffer.get_or_init(|| ClientBufferMetrics::register(&self.registrar))
+    }
+
+    pub fn client_limits(&self) -> &ClientLimitMetrics {
+        self.client_limits.get_or_init(|| ClientLimitMetrics::register(&self.registrar))
+    }
+
+    /// The counter of the requests that the limit with this name has refused.
+    pub fn limit_refusals(&self, limit: &'static str) -> Counter {
+        let refusals = ("kuorum_limit_refusals_total", "Requests that a limit has refused, by the name of the limit.");
+        self.registrar.labelled_counter(refusals, [("limit", limit)])
     }
 
     pub fn watch_lag(&self) -> &WatchLagMetrics {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Store;
 use kuorum_store::mvcc::revision::Revision;
@@ -92,7 +93,7 @@ impl DiskHandle {
         let (done, outcome) = oneshot::channel();
         self.defragmenting.fetch_add(1, Ordering::Relaxed);
         let job = DiskJob::Defragment(done, DefragGuard(Arc::clone(&self.defragmenting)));
-        self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests)?;
+        self.jobs.try_send(job).map_err(|_| Refusal::TooManyRequests(Limit::Jobs))?;
         outcome.await.map_err(|_| Refusal::Stopped)?
     }
 

@@ -142,7 +142,7 @@ impl Checker {
                     _ => Err(format!("command {number} was refused ({refusal}), and the log says {committed:?}")),
                 };
             }
-            Err(Refusal::TooManyRequests | Refusal::ReconfigurationPending) => {
+            Err(Refusal::TooManyRequests(_) | Refusal::ReconfigurationPending) => {
                 self.never_proposed.insert(number);
                 return match committed {
                     Some(_) => {
@@ -252,6 +252,7 @@ mod tests {
         DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, PutResponse, ResponseHeader,
     };
     use kuorum_state::command::Command;
+    use kuorum_state::limit::Limit;
     use kuorum_wal::EntryKind;
 
     use super::*;
@@ -345,8 +346,11 @@ mod tests {
         assert_violation(checker.answered(3, &acknowledged(4)), "acknowledged, and no member has committed it");
         assert_violation(checker.answered(2, &Err(Refusal::LeaseNotFound)), "was refused (LeaseNotFound)");
         checker.answered(2, &Err(Refusal::Timeout)).unwrap();
-        assert_violation(checker.answered(2, &Err(Refusal::TooManyRequests)), "was refused as not proposed");
-        checker.answered(3, &Err(Refusal::TooManyRequests)).unwrap();
+        assert_violation(
+            checker.answered(2, &Err(Refusal::TooManyRequests(Limit::Proposals))),
+            "was refused as not proposed",
+        );
+        checker.answered(3, &Err(Refusal::TooManyRequests(Limit::Proposals))).unwrap();
         assert_violation(checker.committed(1, &put(3, "all the same"), 0), "was told that it was not proposed");
     }
 

@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod command;
 pub mod fingerprint;
 pub mod lease;
+pub mod limit;
 pub mod policy;
 pub mod refusal;
 pub mod watch;

@@ -7,6 +7,7 @@ use std::fmt;
 
 use kuorum_store::mvcc::{OverLimit, PinLoss, query};
 
+use crate::limit::Limit;
 use crate::policy::plugins;
 use crate::{auth, cluster};
 
@@ -103,7 +104,7 @@ pub enum Refusal {
     WriteResponseTooLarge,
 
     // The cluster's condition.
-    TooManyRequests,
+    TooManyRequests(Limit),
     NoLeader,
     /// Too few voters have been connected for a while.
     Unhealthy,
@@ -234,6 +235,25 @@ impl From<cluster::LevelError> for Refusal {
 impl From<plugins::PluginChangeError> for Refusal {
     fn from(refused: plugins::PluginChangeError) -> Self {
         Self::Plugin(Box::new(refused))
+    }
+}
+
+impl Refusal {
+    /// The limit of the member that has caused this refusal, if one has.
+    pub fn limit(&self) -> Option<Limit> {
+        match self {
+            Self::TooManyRequests(limit) => Some(*limit),
+            Self::RequestTooLarge => Some(Limit::RequestSize),
+            Self::KeyTooLarge => Some(Limit::KeySize),
+            Self::TooManyOperations => Some(Limit::TxnOperations),
+            Self::ResponseTooLarge | Self::UnsendableResponse { .. } | Self::WriteResponseTooLarge => {
+                Some(Limit::ResponseSize)
+            }
+            Self::BudgetExhausted => Some(Limit::ResponseBuffer),
+            Self::NoStreamSlot | Self::StreamSlotLost => Some(Limit::Transfers),
+            Self::ConcurrencyRequest(refusal) => refusal.limit(),
+            _ => None,
+        }
     }
 }
 

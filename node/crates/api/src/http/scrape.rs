@@ -15,6 +15,7 @@ use kuorum_base::clock::throttle;
 use kuorum_base::metrics;
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::MemberId;
+use kuorum_state::limit::Limit;
 
 use super::{error, typed};
 use crate::service::Node;
@@ -106,8 +107,11 @@ fn sample(node: &Node) {
         Some((MemberId(raised.member_id).to_string(), alarm.as_str_name()))
     });
     metrics.set_alarms(named.collect());
-    // An alert sees the first loss only if the zero was exported.
+    // An alert sees the first loss or refusal only if the zero was exported.
     metrics.audit_lines_lost().increment(0);
+    for limit in Limit::ALL {
+        metrics.limit_refusals(limit.name()).increment(0);
+    }
     let client_buffer = metrics.client_buffer();
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);

@@ -1,22 +1,18 @@
-//! One gRPC call: its metadata, deadline, preconditions and metrics.
+//! One gRPC call: its metadata, deadline and preconditions.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ::metrics::Counter;
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::header::HeaderMap;
 use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::metrics;
 use kuorum_state::refusal::Refusal;
 use tokio::time::Instant;
-use tonic::Code;
 
-use super::audited::AuditedCall;
 use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
@@ -83,6 +79,19 @@ impl<'a> Metadata<'a> {
         }
         metadata
     }
+
+    /// The token is kept even with authentication off, since this member's state may be stale.
+    fn caller(&self, client: &ClientState) -> Arc<Caller> {
+        match self.token.or(self.authorization).map(token) {
+            None => Arc::clone(client.caller()),
+            Some(token) => client.caller().with_token(token),
+        }
+    }
+}
+
+/// The caller of a request that is refused before it becomes a [`Call`].
+pub(super) fn caller_of(client: &ClientState, headers: &HeaderMap) -> Arc<Caller> {
+    Metadata::of(headers).caller(client)
 }
 
 impl Call {
@@ -96,11 +105,7 @@ impl Call {
         let version = metadata.version.map_or(Ok("unknown"), std::str::from_utf8).ok().map(version_slot);
         let mut call = Self {
             api,
-            // The token is kept even with authentication off, since this member's state may be stale.
-            caller: match metadata.token.or(metadata.authorization).map(token) {
-                None => Arc::clone(client.caller()),
-                Some(token) => client.caller().with_token(token),
-            },
+            caller: metadata.caller(&client),
             client,
             method,
             deadline: deadline(metadata.timeout)?,
@@ -252,91 +257,6 @@ fn version_slot(version: &str) -> usize {
             versions.len() - 1
         })
     })
-}
-
-/// Records a call's metrics and audit line. If it is dropped before `end`, the call counts as canceled by the client.
-pub(super) struct CallRecorder {
-    method: Method,
-    /// Set only when latency histograms are enabled.
-    started: Option<Instant>,
-    is_open: bool,
-    /// Set only when the audit log is on.
-    audited: Option<Box<AuditedCall>>,
-    api: Arc<ApiContext>,
-    /// Set only for streams, whose messages are sampled one by one.
-    stream: Option<Arc<Caller>>,
-    /// Whether a message of the stream has counted as a request.
-    has_request: AtomicBool,
-    /// The sample of a unary call, if it got one.
-    pub(super) sample: Option<Arc<service::activity::Sample>>,
-}
-
-impl CallRecorder {
-    pub(super) fn start(call: &Call) -> Self {
-        let (methods, method) = (&metrics::get().methods, call.method);
-        methods.count_started(method);
-        let started = methods.is_extensive().then(Instant::now);
-        let stream = (method.kind() != StreamingType::Unary).then(|| Arc::clone(&call.caller));
-        let audited = AuditedCall::begin(&call.api, &call.caller, method);
-        let (api, has_request) = (Arc::clone(&call.api), AtomicBool::new(false));
-        Self { method, started, is_open: true, audited, api, stream, has_request, sample: None }
-    }
-
-    pub(super) fn received(&self) {
-        metrics::get().methods.count_received(self.method);
-    }
-
-    /// Records a request that is refused before it is decoded.
-    pub(super) fn received_undecoded(&self, message: &Bytes) {
-        self.received();
-        if let Some(audited) = self.audited() {
-            audited.keep_request(message);
-        }
-    }
-
-    pub(super) fn received_on_stream(&self, message: &Bytes) {
-        self.received();
-        if let Some(caller) = &self.stream {
-            self.has_request.store(true, Ordering::Relaxed);
-            service::activity::count(&self.api.node, caller, self.method, message);
-        }
-    }
-
-    pub(super) fn audited(&self) -> Option<&AuditedCall> {
-        self.audited.as_deref()
-    }
-
-    pub(super) fn sent(&self, messages: usize, bytes: usize) {
-        let metrics = metrics::get();
-        metrics.methods.count_sent(self.method, messages as u64);
-        metrics.client.sent_bytes.increment(bytes as u64);
-    }
-
-    /// Records the call's status code.
-    pub(super) fn end(&mut self, code: Code) {
-        if std::mem::take(&mut self.is_open) {
-            let seconds = self.started.map(|started| started.elapsed().as_secs_f64());
-            metrics::get().methods.count_handled(self.method, code as usize, seconds);
-            // Most streams end when their client cancels them.
-            if code != Code::Ok && (code != Code::Cancelled || self.stream.is_none()) {
-                // A stream that is refused before its first message is a request too. Otherwise errors outnumber
-                // requests.
-                if let Some(caller) = self.stream.as_ref().filter(|_| !self.has_request.load(Ordering::Relaxed)) {
-                    self.sample = service::activity::count(&self.api.node, caller, self.method, &Bytes::new());
-                }
-                self.api.node.activity.count_error(self.method, metrics::CODES[code as usize], self.sample.as_deref());
-            }
-            if let Some(audited) = &self.audited {
-                audited.end(code);
-            }
-        }
-    }
-}
-
-impl Drop for CallRecorder {
-    fn drop(&mut self) {
-        self.end(Code::Cancelled);
-    }
 }
 
 #[cfg(test)]

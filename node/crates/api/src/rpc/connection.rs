@@ -23,7 +23,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kuorum_base::method::Method;
 use kuorum_base::{debug, warn};
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -39,7 +41,7 @@ use super::inbound::InboundSocket;
 use super::listener::{ListenEndpoint, ListenerRole};
 use super::reply::{self, OpenReply, ReplyBody, ResponseFuture};
 use super::request_body::{CountedBody, IncomingBody};
-use super::{console, gateway, grpc, http2, state_request};
+use super::{console, gateway, grpc, http2, limit_log, recorder, state_request};
 use crate::http::{self, ForeignOrigin};
 use crate::service::monitor::own_state;
 
@@ -145,7 +147,7 @@ async fn serve_http(
         let open = OpenCall::begin(&api.calls, client);
         let response = match open {
             Some(_) => route(api, &routes, client, request, is_secure),
-            None => Box::pin(ready(refuse(&request, client))),
+            None => Box::pin(ready(refuse(api, &request, client))),
         };
         (response, open)
     };
@@ -195,14 +197,27 @@ async fn serve_http1(
 }
 
 /// Refuses a request because too many are in flight.
-fn refuse(request: &Request<CountedBody>, client: &Arc<ClientState>) -> Response<ReplyBody> {
+fn refuse(api: &Arc<ApiContext>, request: &Request<CountedBody>, client: &Arc<ClientState>) -> Response<ReplyBody> {
+    let error = RpcError::from(Refusal::TooManyRequests(Limit::Calls));
+    record_refusal(api, request, client, &error);
     if is_grpc(request) {
-        return reply::refused(&RpcError::from(Refusal::TooManyRequests).status());
+        return reply::refused(&error.status());
     }
     http::busy().map(|body| ReplyBody::Http(body, Arc::clone(client)))
 }
 
+/// Records a request that is refused before it is routed.
+fn record_refusal(api: &Arc<ApiContext>, request: &Request<CountedBody>, client: &ClientState, error: &RpcError) {
+    let path = request.uri().path();
+    if let Some(method) = Method::from_path(path).ok().or_else(|| http::gateway::method_at(path)) {
+        recorder::refuse_unopened(api, client, method, request.headers(), error);
+    } else if let Some(limit) = error.limit() {
+        limit_log::report(limit, "an HTTP endpoint", client.address);
+    }
+}
+
 fn refuse_origin(
+    api: &Arc<ApiContext>,
     request: &Request<CountedBody>,
     client: &Arc<ClientState>,
     foreign: ForeignOrigin,
@@ -211,10 +226,13 @@ fn refuse_origin(
         ORIGIN_LOGGED_AT.set(Some(Instant::now()));
         warn!("rejected a request from a web page", "remote-addr" = client.address, error = foreign.to_string());
     }
+    let page = http::forbidden(&foreign);
+    let error = RpcError::ForeignOrigin(foreign);
+    record_refusal(api, request, client, &error);
     if request.version() == Version::HTTP_2 && is_grpc(request) {
-        return reply::refused(&RpcError::ForeignOrigin(foreign).status());
+        return reply::refused(&error.status());
     }
-    http::forbidden(&foreign).map(|body| ReplyBody::Http(body, Arc::clone(client)))
+    page.map(|body| ReplyBody::Http(body, Arc::clone(client)))
 }
 
 fn is_grpc(request: &Request<CountedBody>) -> bool {
@@ -231,11 +249,11 @@ fn route(
     is_secure: bool,
 ) -> ResponseFuture {
     if let Err(foreign) = api.options.access.check_origin(request.uri().path(), request.headers()) {
-        return Box::pin(ready(refuse_origin(&request, client, foreign)));
+        return Box::pin(ready(refuse_origin(api, &request, client, foreign)));
     }
     let may_call = client.role != ListenerRole::ClientHttp && request.version() == Version::HTTP_2;
     if may_call && (!is_secure || is_grpc(&request)) {
-        return grpc::serve(Arc::clone(api), Arc::clone(client), request);
+        return grpc::serve(api, client, request);
     }
     request.extensions_mut().insert(Arc::clone(client.caller()));
     request.extensions_mut().insert(Arc::clone(client));

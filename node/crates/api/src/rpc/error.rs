@@ -7,6 +7,7 @@ use std::fmt;
 use std::io;
 
 use kuorum_base::method::UnknownMethod;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use tonic::{Code, Status};
 
@@ -64,6 +65,15 @@ impl fmt::Display for RpcError {
 }
 
 impl RpcError {
+    /// The limit of the member that has caused this error, if one has.
+    pub(crate) fn limit(&self) -> Option<Limit> {
+        match self {
+            Self::Refused(refusal) => refusal.limit(),
+            Self::MessageTooLarge { .. } | Self::InflatedTooLarge { .. } => Some(Limit::RequestSize),
+            _ => None,
+        }
+    }
+
     /// The status for a streaming call. grpc-go uses another code there for a truncated message.
     pub(crate) fn stream_status(&self) -> Status {
         let status = self.status();

@@ -35,6 +35,7 @@ use super::context::{ApiContext, RpcOptions};
 use super::error::RpcError;
 use super::frame::RequestStream;
 use super::grpc;
+use super::recorder::{CallRecorder, refuse_unopened};
 use crate::http::gateway::{self, ErrorBody};
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -99,9 +100,13 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
     let client = Arc::clone(client_of(&request));
     let has_end = request.extensions().get::<EndlessBody>().is_none();
     let (head, body) = request.into_parts();
-    let mut call = Call::new(api, client, method, &call_headers(&head.headers)).map_err(|error| match error {
-        RpcError::MalformedTimeout(text) => Status::invalid_argument(format!("invalid grpc-timeout: {text}")),
-        error => error.status(),
+    let headers = call_headers(&head.headers);
+    let mut call = Call::new(Arc::clone(&api), Arc::clone(&client), method, &headers).map_err(|error| {
+        let error = match error {
+            RpcError::MalformedTimeout(text) => RpcError::MalformedJson(format!("invalid grpc-timeout: {text}")),
+            error => error,
+        };
+        refuse_unopened(&api, &client, method, &headers, &error)
     })?;
     if let Some(caller) = call.caller.without_nameless_certificate() {
         call.caller = caller;
@@ -112,11 +117,11 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
     let objects = request::JsonObjects::new(body, input, &call);
     let messages = match method.kind() {
         StreamingType::Unary | StreamingType::ServerStream => {
-            let message = objects.single(has_end).await.map_err(|error| error.status())?;
+            let message = objects.single(has_end).await.map_err(|error| CallRecorder::start(&call).fail(&error))?;
             stream::iter([Ok(message)]).boxed()
         }
         StreamingType::ClientStream | StreamingType::BidiStream => tokio::select! {
-            messages = objects.messages() => messages.map_err(|error| error.status())?,
+            messages = objects.messages() => messages.map_err(|error| CallRecorder::start(&call).fail(&error))?,
             // The call itself fails with the error, so that the metrics and the audit log have it.
             error = call.aborted() => stream::iter([Err(error)]).boxed(),
         },

@@ -16,18 +16,19 @@ use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
 use kuorum_base::method::Method;
-use kuorum_base::{metrics, warn};
+use kuorum_base::warn;
 use kuorum_proto::etcdserverpb::TxnRequest;
 use kuorum_state::refusal::Refusal;
 use prost::{Message, Name};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 
-use super::call::{Call, CallRecorder};
+use super::call::Call;
 use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::frame::{MessageDecoder, RequestStream};
+use super::recorder::{CallRecorder, refuse_unopened};
 use super::reply::{self, ReplyBody, ResponseFuture};
 use super::request_body::CountedBody;
 use crate::service::caller::Caller;
@@ -38,24 +39,24 @@ use crate::service::plugin::{ComponentExport, LoadProgress, PluginTail};
 use crate::service::snapshot::SnapshotStream;
 use crate::service::thread_pool::JobOwner;
 use crate::service::{
-    Node, activity, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin,
-    quota, upgrade,
+    Node, auth, backup, cluster, election, health, keys, kv, lease, lock, maintenance, monitor, plugin, quota, upgrade,
 };
 
 type Messages = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
-pub(super) fn serve(api: Arc<ApiContext>, client: Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
+pub(super) fn serve(api: &Arc<ApiContext>, client: &Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
     let (head, body) = request.into_parts();
     if let Err((code, error)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
         return immediate(reply::not_grpc(code, &error.status()));
     }
-    let call = Method::from_path(head.uri.path())
-        .map_err(RpcError::NoMethod)
-        .and_then(|method| Call::new(api, client, method, &head.headers));
-    match call {
+    let method = match Method::from_path(head.uri.path()) {
+        Ok(method) => method,
+        Err(unknown) => return immediate(reply::refused(&RpcError::NoMethod(unknown).status())),
+    };
+    match Call::new(Arc::clone(api), Arc::clone(client), method, &head.headers) {
         Ok(call) => begin(call, RequestStream::Grpc(body)),
-        Err(error) => immediate(reply::refused(&error.status())),
+        Err(error) => immediate(reply::refused(&refuse_unopened(api, client, method, &head.headers, &error))),
     }
 }
 
@@ -174,13 +175,6 @@ fn dispatch(call: Call, messages: Messages) -> ResponseFuture {
 /// The grace period at shutdown for a call that waits for a lock or an election.
 const WAITER_STOP_GRACE: Duration = Duration::from_millis(300);
 
-/// Records the failure of a stream, and returns its status.
-fn close(recorder: &mut CallRecorder, error: &RpcError) -> Status {
-    let status = error.stream_status();
-    recorder.end(status.code());
-    status
-}
-
 fn unary<Q, A, F, W>(call: Call, messages: Messages, handler: F) -> ResponseFuture
 where
     Q: Message + Name + Default + 'static,
@@ -215,7 +209,7 @@ where
     })
 }
 
-/// Serves a unary call. As in etcd, a request that cannot be read or decoded is not counted as a call.
+/// Serves a unary call.
 fn unary_decoded<Q, A, F, W>(
     call: Call,
     messages: Messages,
@@ -230,18 +224,18 @@ where
 {
     Box::pin(async move {
         let begun = Instant::now();
-        let mut recorder = None;
+        let mut recorder = CallRecorder::start(&call);
         let exchanged = within(call.deadline, pin!(exchange(&call, messages, decode, handler, &mut recorder))).await;
         let (response, code) = match exchanged {
-            Ok(response) => (response, Code::Ok),
+            Ok(response) => {
+                recorder.succeed();
+                (response, Code::Ok)
+            }
             Err(error) => {
-                let status = error.status();
+                let status = recorder.fail(&error);
                 (reply::refused(&status), status.code())
             }
         };
-        if let Some(recorder) = &mut recorder {
-            recorder.end(code);
-        }
         let took = begun.elapsed();
         if took > call.api.options.slow_unary {
             let method = format!("/{}/{}", call.method.service(), call.method.name());
@@ -256,7 +250,7 @@ async fn exchange<Q, A, F, W>(
     mut messages: Messages,
     decode: fn(&Node, Bytes) -> Result<Q, RpcError>,
     handler: F,
-    recorder: &mut Option<CallRecorder>,
+    recorder: &mut CallRecorder,
 ) -> Result<Response<ReplyBody>, RpcError>
 where
     Q: Name,
@@ -266,32 +260,14 @@ where
 {
     let node = &call.api.node;
     let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
-    metrics::get().client.received_bytes.increment(message.len() as u64);
-    let _permit = match intake::admit::<Q>(call, &message).await {
-        Ok(permit) => permit,
-        Err(refusal) => {
-            let recorder = recorder.insert(CallRecorder::start(call));
-            recorder.sample = activity::count(node, &call.caller, call.method, &Bytes::new());
-            recorder.received_undecoded(&message);
-            return Err(refusal.into());
-        }
-    };
-    let sample = activity::count(node, &call.caller, call.method, &message);
-    let audit_copy = call.api.options.audit.is_some().then(|| message.clone());
+    let _permit = intake::admit::<Q>(call, &message).await.inspect_err(|_| recorder.received_undecoded(&message))?;
+    recorder.received(&message);
     let request = decode(node, message)?;
-    let recorder = recorder.insert(CallRecorder::start(call));
-    recorder.received();
-    recorder.sample = sample;
-    if let (Some(audited), Some(message)) = (recorder.audited(), &audit_copy) {
-        audited.keep_request(message);
-    }
-    // Frees the encoded request, since the call may wait for long.
-    drop(audit_copy);
     call.check().await?;
     call.authorize().await?;
     let response = handler(Arc::clone(node), Arc::clone(&call.caller), request).await?;
     let response = encoded(call, response).await?;
-    recorder.sample.iter().for_each(|sample| sample.answered(&response.first));
+    recorder.answered(&response.first);
     let (response, bytes) = reply::unary(response, &call.client);
     recorder.sent(1, bytes);
     Ok(response)

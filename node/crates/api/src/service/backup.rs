@@ -14,6 +14,7 @@ use kuorum_proto::kuorum::v1::{
     BackupTakeResponse, BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites,
 };
 use kuorum_state::cluster::Feature;
+use kuorum_state::limit::Limit;
 use kuorum_state::policy::backup::ExistingBackup;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
@@ -81,7 +82,7 @@ pub(crate) async fn take(
     let consent =
         Consent { loss: request.accept_loss, retention: request.accept_retention, new_history: request.accept_history };
     let request = BackupRequest { is_full: request.full, consent, done };
-    node.backups.handle.request(request).map_err(|_| Refusal::TooManyRequests)?;
+    node.backups.handle.request(request).map_err(|_| Refusal::TooManyRequests(Limit::Jobs))?;
     let outcome = outcome.await.map_err(|_| Refusal::Stopped)?;
     let (taken, released) = outcome.map_err(|error| Refusal::Invalid(error.to_string()))?;
     let TakenBackup { id, revision, bytes, location, .. } = taken;

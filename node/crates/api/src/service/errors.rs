@@ -121,7 +121,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
             (Code::Unavailable, "etcdserver: another membership change is under way; try again when it is done")
         }
         // etcd's table says ResourceExhausted, but what goes over its wire is Unknown, and clients know it by its text.
-        Refusal::TooManyRequests => (Code::Unknown, "etcdserver: too many requests"),
+        Refusal::TooManyRequests(_) => (Code::Unknown, "etcdserver: too many requests"),
         Refusal::BudgetExhausted => (Code::ResourceExhausted, "etcdserver: too many requests"),
         Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
         // The write is known not to be applied. etcd cannot know that.
@@ -258,6 +258,8 @@ fn plugin_code(refused: &PluginChangeError) -> Code {
 
 #[cfg(test)]
 mod tests {
+    use kuorum_state::limit::Limit;
+
     use super::*;
 
     #[test]
@@ -283,6 +285,9 @@ mod tests {
             described(Refusal::BadLeaderTransferee),
             (Code::FailedPrecondition, "etcdserver: bad leader transferee".into())
         );
-        assert_eq!(described(Refusal::TooManyRequests), (Code::Unknown, "etcdserver: too many requests".into()));
+        assert_eq!(
+            described(Refusal::TooManyRequests(Limit::Calls)),
+            (Code::Unknown, "etcdserver: too many requests".into())
+        );
     }
 }

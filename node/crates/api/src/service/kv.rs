@@ -155,7 +155,7 @@ async fn write_response(node: Arc<Node>, caller: &Arc<Caller>, result: ProposalR
     match Box::pin(reads::read(&Arc::clone(&node), caller, DeferredRead { node, deferred })).await {
         Ok(response) => response,
         Err(Refusal::ResponseTooLarge) => Err(Refusal::WriteResponseTooLarge),
-        Err(Refusal::BudgetExhausted | Refusal::TooManyRequests) => Err(Refusal::Timeout),
+        Err(Refusal::BudgetExhausted | Refusal::TooManyRequests(_)) => Err(Refusal::Timeout),
         Err(Refusal::Internal(cause)) => {
             Err(Refusal::Internal(format!("the write was applied, but its response can't be read: {cause}")))
         }

@@ -35,6 +35,7 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::auth::Author;
 use kuorum_state::cluster::{Level, Member, MemberId};
 use kuorum_state::fingerprint::LogFingerprint;
+use kuorum_state::limit::Limit;
 use kuorum_state::policy::plugins::revisions_of;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::KeyRanges;
@@ -269,8 +270,9 @@ async fn reports_for(
     let permit = authorization::permit_browsing(node, caller).await?;
     let user = permit.limited_user().map(|author| author.user.clone());
     let request = ReportRequest { user, auth_revision: permit.author.revision, ..request };
-    let _turn =
-        timeout(node.request_timeout, node.activity.queries.acquire()).await.map_err(|_| Refusal::TooManyRequests)?;
+    let _turn = timeout(node.request_timeout, node.activity.queries.acquire())
+        .await
+        .map_err(|_| Refusal::TooManyRequests(Limit::Jobs))?;
     let mut reports = Vec::new();
     let mut missing = Vec::new();
     for MemberAnswer { member, report, .. } in ask_all(node, &request).await {
@@ -317,7 +319,7 @@ async fn report_local(node: &Node, request: &ReportRequest) -> Result<ReportResp
     }
     if let Some(top) = request.top.clone() {
         // The member that asks can't cancel this work.
-        let _turn = node.activity.rankings.try_acquire().map_err(|_| Refusal::TooManyRequests)?;
+        let _turn = node.activity.rankings.try_acquire().map_err(|_| Refusal::TooManyRequests(Limit::Jobs))?;
         let mut window = node.activity.window(&top, now_ms(node.started));
         let users = node.users.auth.view();
         let author = request.user.clone().map(|user| Author { user, revision: request.auth_revision });

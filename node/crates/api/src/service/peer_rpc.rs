@@ -13,6 +13,7 @@
 //! ```
 
 use std::collections::HashMap;
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use futures::future::BoxFuture;
 use kuorum_raft::consensus::peer_handler;
 use kuorum_raft::transport::{FrameKind, PeerStream, Peers};
 use kuorum_state::cluster::MemberId;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use prost::Message;
@@ -164,7 +166,7 @@ impl PeerRpcs {
         let number = {
             let mut pending = self.0.pending.lock();
             if pending.waiting.len() >= PENDING_MAX {
-                return Err(Refusal::TooManyRequests);
+                return Err(Refusal::TooManyRequests(Limit::OtherMembers));
             }
             pending.last_number = pending.last_number.wrapping_add(1);
             let number = pending.last_number;
@@ -253,7 +255,7 @@ async fn deliver(peers: &Peers, to: MemberId, write: impl Fn(&mut Vec<u8>)) {
 const CODES: [(Refusal, u8); 12] = [
     (Refusal::NotLeader, 1),
     (Refusal::NoLeader, 2),
-    (Refusal::TooManyRequests, 3),
+    (Refusal::TooManyRequests(Limit::OtherMembers), 3),
     (Refusal::Stopped, 4),
     (Refusal::MemberNotFound, 6),
     (Refusal::MemberNotLearner, 7),
@@ -272,7 +274,8 @@ fn code_of(refusal: &Refusal) -> u8 {
     if matches!(refusal, Refusal::Internal(_)) {
         return FAILED;
     }
-    CODES.iter().find(|(known, _)| known == refusal).map_or(TIMED_OUT, |(_, code)| *code)
+    // The wire does not say which limit it was.
+    CODES.iter().find(|(known, _)| discriminant(known) == discriminant(refusal)).map_or(TIMED_OUT, |(_, code)| *code)
 }
 
 fn refusal_of(code: u8) -> Refusal {

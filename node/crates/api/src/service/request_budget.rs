@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -83,7 +84,7 @@ impl RequestBudget {
         let budget = if elements <= ORDINARY_ELEMENTS_MAX { &self.ordinary } else { &self.long };
         let bytes = permits(elements.saturating_mul(ELEMENT_BYTES), DECODED_BYTES_MAX);
         let permit = tokio::time::timeout(DECODE_TIMEOUT, Arc::clone(budget).acquire_many_owned(bytes)).await;
-        Ok(permit.map_err(|_| Refusal::TooManyRequests)?.expect("the semaphore is never closed"))
+        Ok(permit.map_err(|_| Refusal::TooManyRequests(Limit::RequestBudget))?.expect("the semaphore is never closed"))
     }
 }
 
@@ -94,11 +95,11 @@ impl RequestAccount {
     /// `TooManyRequests` if they do not fit.
     pub(crate) fn hold(&self, bytes: usize) -> Result<EncodedPermit, Refusal> {
         let held = Arc::clone(&self.encoded).try_acquire_many_owned(permits(bytes, ENCODED_BYTES_EACH));
-        let held = held.map_err(|_| Refusal::TooManyRequests)?;
+        let held = held.map_err(|_| Refusal::TooManyRequests(Limit::RequestBudget))?;
         let share = self.caller.count_request(held.num_permits());
         let must_yield = self.priority == Priority::Low || share.bytes() > CONNECTION_BYTES_MAX;
         if must_yield && self.encoded.available_permits() < ENCODED_BYTES_MAX as usize / 2 {
-            return Err(Refusal::TooManyRequests);
+            return Err(Refusal::TooManyRequests(Limit::RequestBudget));
         }
         Ok(EncodedPermit { _bytes: held, _share: share })
     }

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use kuorum_base::clock::throttle;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
@@ -124,7 +125,7 @@ impl ThreadPool {
         // Dropping a job wakes its caller, so it is done outside the lock.
         drop(evicted);
         self.0.added.notify_one();
-        result.await.map_err(|_| Refusal::TooManyRequests)
+        result.await.map_err(|_| Refusal::TooManyRequests(Limit::ThreadPool))
     }
 }
 

@@ -23,6 +23,7 @@ use kuorum_proto::etcdserverpb::{
 };
 use kuorum_proto::mvccpb::event;
 use kuorum_state::lease::LeaseId;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::{WatchRequests, WatchResponses};
 use prost::Message;
@@ -116,7 +117,7 @@ impl LocalClient {
                 Step::Lost if self.node.leases.exists(LeaseId(guard.candidate.lease())) => return Err(loss.key_deleted),
                 Step::Lost => return Err(loss.lease_ended),
                 Step::Won(victory) => return Ok(victory),
-                Step::TooManyJoins => return Err(wrap_refusal(Refusal::TooManyRequests)),
+                Step::TooManyJoins => return Err(wrap_refusal(Refusal::TooManyRequests(Limit::Contention))),
             }
         }
     }
@@ -157,7 +158,7 @@ impl LocalClient {
             tokio::task::yield_now().await;
             tokio::task::yield_now().await;
         }
-        Err(wrap_refusal(Refusal::TooManyRequests))
+        Err(wrap_refusal(Refusal::TooManyRequests(Limit::Contention)))
     }
 }
 

@@ -140,6 +140,21 @@ groups! {
             "The limit of the bytes buffered for clients; see --max-client-buffer-bytes."),
     }
 
+    /// The use of the limits on what clients send. The gauges are set by the scrape.
+    ClientLimitMetrics {
+        connections: Gauge = gauge("kuorum_client_connections", "Open connections to the client URLs."),
+        connections_max: Gauge = gauge("kuorum_client_connections_limit",
+            "The most connections to the client URLs that this member accepts."),
+        evicted_connections: Counter = counter("kuorum_client_connections_evicted_total",
+            "Idle client connections that were closed to make room for new ones."),
+        request_bytes: Gauge = gauge("kuorum_request_budget_bytes",
+            "Bytes reserved for large requests that are being received or served."),
+        request_bytes_max: Gauge = gauge("kuorum_request_budget_limit_bytes",
+            "The reserved bytes at which further large requests wait."),
+        waiting_requests: Gauge = gauge("kuorum_request_budget_waiting",
+            "Large requests that wait for the request budget."),
+    }
+
     WatchLagMetrics {
         seconds: Gauge = gauge("kuorum_watch_lag_seconds",
             "The longest time that this member recently took to prepare a watch event. Slow clients do not count."),

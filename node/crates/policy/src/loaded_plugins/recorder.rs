@@ -18,6 +18,7 @@ use kuorum_proto::kuorum::v1::plugin_record::What;
 use kuorum_proto::kuorum::v1::{
     PluginRecord, PluginRecordRequest, PluginRecordedQuestion, PluginRecordedRequest, PluginRecords,
 };
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::Store;
 use parking_lot::Mutex;
@@ -115,7 +116,7 @@ impl Recorders {
         });
         let mut queues = self.0.queues.lock();
         if queues.len() >= RECORDERS_MAX {
-            return Err(Refusal::TooManyRequests);
+            return Err(Refusal::TooManyRequests(Limit::Jobs));
         }
         queues.push(Arc::clone(&queue));
         self.0.count.store(queues.len(), Ordering::Relaxed);

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 use kuorum_plugin_host::PreparedPlugin;
 use kuorum_proto::kuorum::v1::PluginRevision;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use tokio::sync::oneshot;
 
@@ -40,7 +41,7 @@ impl UnloadedRevisions {
         let (done, prepared) = oneshot::channel();
         self.queue
             .try_send(UnloadedRevision { name, revision, component, done })
-            .map_err(|_| Refusal::TooManyRequests)?;
+            .map_err(|_| Refusal::TooManyRequests(Limit::Jobs))?;
         prepared.await.map_err(|_| Refusal::Stopped)?.map_err(Refusal::InvalidPlugin)
     }
 }

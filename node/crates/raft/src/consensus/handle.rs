@@ -10,6 +10,7 @@ use kuorum_base::metrics;
 use kuorum_state::admission::Admitted;
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{Level, MemberId};
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{Index, Term};
 
@@ -144,7 +145,7 @@ impl ProposalTimer {
     fn end(&mut self, result: ProposalResult) -> ProposalResult {
         self.is_decided = !matches!(
             result,
-            Err(Refusal::TooManyRequests
+            Err(Refusal::TooManyRequests(_)
                 | Refusal::NoLeader
                 | Refusal::LeaderChanged
                 | Refusal::NotLeader
@@ -291,6 +292,6 @@ impl RaftHandle {
             RaftEvent::Propose(proposal) => proposal.payload.data.len(),
             _ => 0,
         };
-        self.inbox.offer(event, bytes).map_err(|_| Refusal::TooManyRequests)
+        self.inbox.offer(event, bytes).map_err(|_| Refusal::TooManyRequests(Limit::Proposals))
     }
 }

@@ -18,6 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use kuorum_state::apply::{ProposalResult, Reply};
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -231,7 +232,7 @@ impl PendingResult {
     /// # Errors
     /// `TooManyRequests` when [`WAITING_MAX`] requests wait already.
     pub(crate) fn open() -> Result<Self, Refusal> {
-        TABLE.with_borrow_mut(PendingTable::open).map(PendingResult).ok_or(Refusal::TooManyRequests)
+        TABLE.with_borrow_mut(PendingTable::open).map(PendingResult).ok_or(Refusal::TooManyRequests(Limit::Proposals))
     }
 
     pub(crate) fn waiter(&self) -> Waiter {

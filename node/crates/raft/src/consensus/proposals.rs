@@ -13,6 +13,7 @@ use bytes::Bytes;
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::command;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_wal::{EntryKind, Index, LogEntry, Term};
 
@@ -120,7 +121,7 @@ impl Declined {
     pub(super) fn refusal(self) -> Option<Refusal> {
         match self {
             Self::NotLeader => None,
-            Self::TooManyRequests => Some(Refusal::TooManyRequests),
+            Self::TooManyRequests => Some(Refusal::TooManyRequests(Limit::Proposals)),
             Self::ReconfigurationPending => Some(Refusal::ReconfigurationPending),
         }
     }
@@ -147,7 +148,7 @@ impl Proposals {
         for (proposal, deadline_ticks) in proposals {
             let count = self.sent.len() + self.held.len() + sendable.len();
             if count >= UNAPPENDED_MAX || self.unappended_bytes >= UNAPPENDED_BYTES_MAX {
-                effects.results.push((proposal.waiter, Err(Refusal::TooManyRequests)));
+                effects.results.push((proposal.waiter, Err(Refusal::TooManyRequests(Limit::Proposals))));
                 continue;
             }
             self.unappended_bytes += proposal.payload.data.len();

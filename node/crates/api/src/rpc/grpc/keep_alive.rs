@@ -20,8 +20,9 @@ use kuorum_state::refusal::Refusal;
 
 use super::Messages;
 use super::streams::{ResponseSteps, Step, decoded, refuse, respond};
-use crate::rpc::call::{AbortFuture, Call, CallRecorder};
+use crate::rpc::call::{AbortFuture, Call};
 use crate::rpc::error::RpcError;
+use crate::rpc::recorder::CallRecorder;
 use crate::rpc::reply::{BodyChunk, ReplyBody, StreamAccount, put_framed};
 use crate::service::Node;
 use crate::service::caller::Caller;

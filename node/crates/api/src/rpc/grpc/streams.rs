@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use futures::stream::{self, StreamExt as _};
 use hyper::Response;
-use kuorum_base::metrics;
 use kuorum_policy::loaded_plugins::recorder::Recording;
 use kuorum_proto::etcdserverpb::watch_request::RequestUnion;
 use kuorum_proto::etcdserverpb::{RangeRequest, WatchRequest};
 use kuorum_proto::kuorum::v1::PluginUploadRequest;
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use kuorum_state::watch::{ResponseRun, WatchRequests, WatchResponses};
 use prost::{Message, Name};
@@ -19,11 +19,12 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::intake::{self, RequestPermit};
-use super::{Messages, close, within};
-use crate::rpc::call::{AbortFuture, Call, CallRecorder};
+use super::{Messages, within};
+use crate::rpc::call::{AbortFuture, Call};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
 use crate::rpc::event_batch::{self, EventBatch};
+use crate::rpc::recorder::CallRecorder;
 use crate::rpc::reply::{self, BodyChunk, ReplyBody, StreamAccount};
 use crate::service::caller::Caller;
 use crate::service::election::ElectionObserver;
@@ -60,10 +61,10 @@ pub(super) fn respond<S: ResponseSteps>(steps: S, recorder: CallRecorder) -> Res
         match steps.step(&recorder).await {
             Ok(Some(messages)) => Some((Ok(messages), Some((steps, recorder)))),
             Ok(None) => {
-                recorder.end(Code::Ok);
+                recorder.succeed();
                 None
             }
-            Err(error) => Some((Err(close(&mut recorder, &error)), None)),
+            Err(error) => Some((Err(recorder.fail(&error)), None)),
         }
     });
     reply::stream(messages.boxed())
@@ -71,7 +72,7 @@ pub(super) fn respond<S: ResponseSteps>(steps: S, recorder: CallRecorder) -> Res
 
 /// Refuses a stream before its first message.
 pub(super) fn refuse(mut recorder: CallRecorder, error: &RpcError) -> Response<ReplyBody> {
-    reply::refused(&close(&mut recorder, error))
+    reply::refused(&recorder.fail(error))
 }
 
 /// The next message of a stream, decoded; `None` when the client has sent its last.
@@ -86,11 +87,7 @@ async fn next<Q: Message + Name + Default>(
 
 /// Counts and decodes a stream message.
 pub(super) fn decoded<Q: Message + Name + Default>(message: Bytes, recorder: &CallRecorder) -> Result<Q, RpcError> {
-    metrics::get().client.received_bytes.increment(message.len() as u64);
     recorder.received_on_stream(&message);
-    if let Some(audited) = recorder.audited() {
-        audited.keep_request(&message);
-    }
     kuorum_proto::decode(message).map_err(|_| RpcError::UndecodableMessage)
 }
 
@@ -267,7 +264,7 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
         Err(refusal) => return refuse(recorder, &refusal.into()),
     };
     let Some((requests, responses)) = node.watch.try_open() else {
-        return refuse(recorder, &Refusal::TooManyRequests.into());
+        return refuse(recorder, &Refusal::TooManyRequests(Limit::WatchStreams).into());
     };
     requests.set_owner(service::activity::name(&node, &call.caller), caller.peer.port());
     // No client of the gateway resumes its watchers.
@@ -396,7 +393,7 @@ pub(super) async fn upload<R: reply::UnaryResponse, F: Future<Output = Result<R,
         Ok(response) => {
             let (response, bytes) = reply::unary(response.encoded(&call.api.node.budget), &call.client);
             recorder.sent(1, bytes);
-            recorder.end(Code::Ok);
+            recorder.succeed();
             response
         }
         Err(error) => refuse(recorder, &error),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -46,7 +47,7 @@ impl FairLock {
             state.waiters.push(owner, waiter)
         };
         drop(evicted);
-        guard.await.map_err(|_| Refusal::TooManyRequests)
+        guard.await.map_err(|_| Refusal::TooManyRequests(Limit::ThreadPool))
     }
 }
 

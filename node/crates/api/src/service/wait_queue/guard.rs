@@ -107,7 +107,7 @@ fn is_transient(refusal: &Refusal) -> bool {
         Refusal::NoLeader
             | Refusal::LeaderChanged
             | Refusal::Timeout
-            | Refusal::TooManyRequests
+            | Refusal::TooManyRequests(_)
             | Refusal::StalePolicy
             | Refusal::StaleReads
             | Refusal::NoVerdict(_)

@@ -29,7 +29,10 @@ const SECTIONS: [(&str, &[&str]); 11] = [
     ("Server and Raft", &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"]),
     ("Store, watches and leases", &["etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_lease_", "kuorum_etcd_"]),
     ("Disk and WAL", &["etcd_disk_", "kuorum_disk_"]),
-    ("Clients and gRPC", &["grpc_", "etcd_network_client_", "kuorum_client_", "kuorum_watch_"]),
+    (
+        "Clients and gRPC",
+        &["grpc_", "etcd_network_client_", "kuorum_client_", "kuorum_limit_", "kuorum_request_", "kuorum_watch_"],
+    ),
     ("Peers", &["etcd_network_"]),
     ("Build and feature level", &["kuorum_build_", "kuorum_feature_"]),
     ("Backups", &["kuorum_backup_"]),
@@ -46,6 +49,8 @@ fn full_scrape() -> String {
         (
             metrics.client_requests("a", "a"),
             metrics.client_buffer(),
+            metrics.client_limits(),
+            metrics.limit_refusals("a"),
             metrics.watch_lag(),
             metrics.audit_lines_lost(),
             metrics.backups(),

@@ -53,7 +53,7 @@ pub(super) async fn defragment_round(
         };
         failed += 1;
         warn!("a member was not defragmented", member = member.to_string(), error = refusal.to_string());
-        if !matches!(refusal, Refusal::TooManyRequests | Refusal::Internal(_)) {
+        if !matches!(refusal, Refusal::TooManyRequests(_) | Refusal::Internal(_)) {
             break;
         }
     }
@@ -62,6 +62,7 @@ pub(super) async fn defragment_round(
 
 #[cfg(test)]
 mod tests {
+    use kuorum_state::limit::Limit;
     use std::cell::Cell;
     use std::collections::BTreeMap;
 
@@ -120,7 +121,7 @@ mod tests {
     #[test]
     fn members_are_defragmented_one_by_one_until_one_times_out() {
         check(&[], 9, &[1, 2, 3], (3, 0));
-        check(&[(2, Refusal::TooManyRequests)], 9, &[1, 2, 3], (2, 1));
+        check(&[(2, Refusal::TooManyRequests(Limit::Jobs))], 9, &[1, 2, 3], (2, 1));
         check(&[(1, Refusal::Internal("no disk space".to_owned()))], 9, &[1, 2, 3], (2, 1));
         check(&[(2, Refusal::Timeout)], 9, &[1, 2], (1, 1));
         // Another member becomes leader during the round.

@@ -5,6 +5,7 @@ use crossbeam_channel::{Receiver, bounded};
 use kuorum_state::apply::ProposalResult;
 use kuorum_state::cluster::{MemberChange, MemberId, Reconfiguration};
 use kuorum_state::command::Command;
+use kuorum_state::limit::Limit;
 use kuorum_wal::{EntryKind, LogEntry, SnapshotMark};
 
 use super::submissions::{BACKLOG_ENTRIES_MAX, BACKLOG_MS_MAX};
@@ -460,7 +461,7 @@ fn a_declined_proposal_goes_to_the_next_leader() {
     harness.tick(1);
     assert_eq!(harness.forwards.pop().unwrap().to, MemberId(2), "which may lead by now");
     harness.handle(RaftEvent::Placed(Placement { request_ids: vec![1], outcome: Err(Declined::TooManyRequests) }));
-    assert_eq!(refusal(&answer), Some(Refusal::TooManyRequests));
+    assert_eq!(refusal(&answer), Some(Refusal::TooManyRequests(Limit::Proposals)));
 }
 
 #[test]
@@ -994,7 +995,7 @@ fn proposals_are_refused_while_apply_is_far_behind() {
     assert_eq!(refusal(&harness.propose()), None, "a burst is no overload");
     harness.tick(BACKLOG_MS_MAX / harness.driver.options.tick_ms + 1);
     let answer = harness.propose();
-    assert_eq!((refusal(&answer), harness.proposals_failed), (Some(Refusal::TooManyRequests), 0));
+    assert_eq!((refusal(&answer), harness.proposals_failed), (Some(Refusal::TooManyRequests(Limit::Proposals)), 0));
     harness.apply();
     assert!(results.pop().unwrap().recv().unwrap().is_ok());
     assert_eq!(refusal(&harness.propose()), None);

@@ -7,7 +7,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
@@ -74,12 +74,20 @@ pub struct Wire {
     next_stream: u32,
     /// How many bytes of DATA the server takes now.
     send_window: i64,
-    /// DATA frames that wait for the window.
-    waiting: VecDeque<Vec<u8>>,
+    /// The same for each new call.
+    first_stream_window: i64,
+    waiting: VecDeque<Unsent>,
     received_bytes: u32,
     calls: HashMap<u32, Partial>,
     /// Whether requests have the headers of etcd's Go client, among them a deadline.
     pub is_like_go: bool,
+}
+
+/// The part of a message that waits for a window.
+struct Unsent {
+    stream: u32,
+    bytes: Bytes,
+    ends_call: bool,
 }
 
 /// The received part of a call's current message.
@@ -89,6 +97,8 @@ struct Partial {
     messages: u32,
     /// The bytes since the last update of the call's window.
     received_bytes: u32,
+    /// The server's updates of the call's window, less the bytes sent.
+    send_credit: i64,
 }
 
 fn message_bytes(header: &[u8; MESSAGE_HEADER_BYTES]) -> usize {
@@ -104,6 +114,7 @@ impl Wire {
             table: Vec::new(),
             next_stream: 1,
             send_window: i64::from(WINDOW_BYTES_DEFAULT),
+            first_stream_window: i64::from(WINDOW_BYTES_DEFAULT),
             waiting: VecDeque::new(),
             received_bytes: 0,
             calls: HashMap::new(),
@@ -142,13 +153,7 @@ impl Wire {
         framed.push(0);
         framed.extend_from_slice(&length.to_be_bytes());
         framed.extend_from_slice(message);
-        let pieces = framed.len().div_ceil(FRAME_BYTES_MAX);
-        for (number, piece) in framed.chunks(FRAME_BYTES_MAX).enumerate() {
-            let flags = if last && number + 1 == pieces { END_STREAM } else { 0 };
-            let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + piece.len());
-            put_frame(&mut frame, DATA, flags, stream, piece);
-            self.waiting.push_back(frame);
-        }
+        self.waiting.push_back(Unsent { stream, bytes: framed.into(), ends_call: last });
         self.send_waiting();
     }
 
@@ -177,10 +182,17 @@ impl Wire {
                 SETTINGS if flags & ACK == 0 => {
                     self.settings(&payload)?;
                     self.frame(SETTINGS, ACK, 0, &[]);
+                    self.send_waiting();
                 }
                 PING if flags & ACK == 0 => self.frame(PING, ACK, 0, &payload),
                 WINDOW_UPDATE if stream == 0 => {
                     self.send_window += i64::from(number(&payload)?);
+                    self.send_waiting();
+                }
+                WINDOW_UPDATE => {
+                    if let Some(call) = self.calls.get_mut(&stream) {
+                        call.send_credit += i64::from(number(&payload)?);
+                    }
                     self.send_waiting();
                 }
                 _ => {}
@@ -242,23 +254,33 @@ impl Wire {
     fn settings(&mut self, settings: &[u8]) -> Result<(), String> {
         for setting in settings.chunks(6) {
             let (id, value) = setting.split_at_checked(2).ok_or("half a setting")?;
-            // Support for a smaller window per call would need bookkeeping, and no server here asks for one.
-            if id == SETTING_STREAM_WINDOW.to_be_bytes() && (number(value)? as usize) < FRAME_BYTES_MAX {
-                return Err(format!("the server takes {} bytes a call, fewer than a request has", number(value)?));
+            if id == SETTING_STREAM_WINDOW.to_be_bytes() {
+                self.first_stream_window = i64::from(number(value)?);
             }
         }
         Ok(())
     }
 
+    /// Sends waiting bytes in order, as far as the windows of the connection and of their calls allow.
     fn send_waiting(&mut self) {
-        while let Some(frame) = self.waiting.front() {
-            let bytes = i64::try_from(frame.len() - FRAME_HEADER_BYTES).expect("a frame is below 16 MiB");
-            if bytes > self.send_window {
-                break;
-            }
+        while let Some(unsent) = self.waiting.front_mut() {
+            let Some(call) = self.calls.get_mut(&unsent.stream) else {
+                // The server has ended the call already.
+                self.waiting.pop_front();
+                continue;
+            };
+            let window = self.send_window.min(self.first_stream_window + call.send_credit);
+            let Ok(room @ 1..) = usize::try_from(window) else { break };
+            let piece = unsent.bytes.split_to(unsent.bytes.len().min(room).min(FRAME_BYTES_MAX));
+            let is_done = unsent.bytes.is_empty();
+            let flags = if is_done && unsent.ends_call { END_STREAM } else { 0 };
+            put_frame(&mut self.out, DATA, flags, unsent.stream, &piece);
+            let bytes = i64::try_from(piece.len()).expect("a frame is below 16 MiB");
             self.send_window -= bytes;
-            self.out.extend_from_slice(frame);
-            self.waiting.pop_front();
+            call.send_credit -= bytes;
+            if is_done {
+                self.waiting.pop_front();
+            }
         }
     }
 
@@ -391,14 +413,16 @@ mod tests {
     }
 
     #[test]
-    fn data_waits_for_the_window() {
+    fn data_waits_for_both_windows() {
         let mut wire = Wire::new("host:1");
-        let stream = wire.call("/a", &[7; 65_000], true);
+        let stream = wire.call("/a", &[7; WINDOW_BYTES_DEFAULT as usize - MESSAGE_HEADER_BYTES], false);
         wire.out.clear();
         wire.send(stream, &[7; 1_000], true);
-        assert!(wire.out.is_empty());
-        wire.input.extend_from_slice(&frame(WINDOW_UPDATE, 0, 0, &1_000u32.to_be_bytes()));
-        wire.hear(|_| ()).unwrap();
+        for window in [0, stream] {
+            assert!(wire.out.is_empty());
+            wire.input.extend_from_slice(&frame(WINDOW_UPDATE, 0, window, &2_000u32.to_be_bytes()));
+            wire.hear(|_| ()).unwrap();
+        }
         assert_eq!(wire.out.len(), FRAME_HEADER_BYTES + MESSAGE_HEADER_BYTES + 1_000);
     }
 }

@@ -140,7 +140,7 @@ pub(super) fn node(
         admitter: space.admitter.clone(),
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),
-        request_budget: service::RequestBudget::new(),
+        request_budget: service::RequestBudget::beside(&handles.budget),
         pools: service::ThreadPools::start(cores)?,
         admission_pool: service::AdmissionPool::start(cores)?,
         large_writes: service::LargeWrites::new(),

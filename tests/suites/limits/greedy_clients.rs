@@ -341,7 +341,7 @@ fn status(connection: &mut TcpStream) -> String {
 #[ignore = "slow"]
 async fn requests_that_do_not_end_are_evicted_for_slow_ones() {
     const FLAGS: [&str; 1] = ["--max-client-buffer-bytes=64000000"];
-    // With these flags 13 of the requests fit, and each further one evicts another.
+    // With these flags 14 of the requests are received at a time. They make way for those that wait.
     const REQUESTS: usize = 30;
     const ENDED: usize = 16;
     let member = Member::started(&Subject::kuorum(), &FLAGS).await;

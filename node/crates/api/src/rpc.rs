@@ -7,6 +7,7 @@
 //!   bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).
 //! - [`http2`] runs h2. [`inbound`] and [`authority`] rewrite its input, and [`outbound`] buffers its output.
+//! - [`arrival`] makes a large request wait for its memory, and [`flow_control`] its HTTP/2 client.
 //! - [`grpc`] dispatches, decodes, enforces the deadline and encodes. [`gateway`] and [`console`] feed it calls in
 //!   JSON.
 //! - [`reply`] frames responses. [`recorder`] counts calls, also for [`audited`] and [`limit_log`].
@@ -14,9 +15,10 @@
 //! gRPC framing is our own, on top of h2. hyper serves HTTP/1.1. Only the status type comes from tonic.
 //!
 //! Bounded: connections per kind (by the open file limit), streams per connection (flag), message size (flag), inbound
-//! bytes per connection (flow control), sockets queued for an I/O worker, unread responses (flag), and partial requests
-//! ([`partial`]).
+//! bytes per connection (flow control), sockets queued for an I/O worker, unread responses (flag), and large requests
+//! ([`arrival`]).
 
+mod arrival;
 mod audited;
 mod authority;
 mod call;
@@ -28,6 +30,7 @@ mod context;
 mod error;
 mod establish;
 mod event_batch;
+mod flow_control;
 mod frame;
 mod gateway;
 mod grpc;
@@ -38,13 +41,13 @@ mod limit_log;
 mod listen;
 mod listener;
 mod outbound;
-mod partial;
 mod peek;
 mod pending_connections;
 mod recorder;
 mod rejections;
 mod reply;
 mod request_body;
+mod sender;
 mod state_request;
 mod unavailable;
 

@@ -115,6 +115,10 @@ fn sample(node: &Node) {
     let client_buffer = metrics.client_buffer();
     client_buffer.bytes.set(node.budget.reserved_bytes() as f64);
     client_buffer.bytes_max.set(node.budget.bytes_max() as f64);
+    let (limits, requests) = (metrics.client_limits(), node.request_budget.usage());
+    limits.request_bytes.set(requests.bytes as f64);
+    limits.request_bytes_max.set(requests.bytes_max as f64);
+    limits.waiting_requests.set(requests.waiting as f64);
     metrics.watch_lag().seconds.set(node.watch.lag().as_secs_f64());
     metrics
         .watch_lag()

@@ -16,10 +16,11 @@ use tokio::time::Instant;
 use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
+use super::flow_control::LastingCall;
 use super::frame::{Encoding, Inflater};
+use super::sender::Sender;
 use crate::service;
 use crate::service::caller::Caller;
-use crate::service::request_budget::{Priority, RequestAccount};
 
 /// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that
 /// is never dropped.
@@ -118,13 +119,8 @@ impl Call {
         Ok(call)
     }
 
-    /// The account that this call's large requests count against.
-    pub(super) fn account(&self) -> RequestAccount {
-        let node = &self.api.node;
-        let may_wait_forever = matches!(self.method, Method::Lock | Method::Campaign);
-        let is_known = service::authorization::is_known(node, &self.caller);
-        let priority = if is_known && !may_wait_forever { Priority::Normal } else { Priority::Low };
-        node.request_budget.account(&self.caller, priority)
+    pub(super) fn sender(&self) -> Sender {
+        Sender { api: Arc::clone(&self.api), caller: Arc::clone(&self.caller), method: self.method }
     }
 
     /// The checks that etcd makes before a handler is called.
@@ -151,12 +147,14 @@ impl Call {
         Ok(service::authorization::authorize_method(&self.api.node, &self.caller, self.method).await?)
     }
 
-    /// Must be polled for as long as a call waits that may never end. It keeps the caller's token alive, except for
-    /// Kuorum's own streams, which are to end with their login.
+    /// Must be polled for as long as a call waits that may never end. It makes room for other calls on the
+    /// connection. It also keeps the caller's token alive, except for Kuorum's own streams, which end with their login.
     pub(super) fn while_lasting(&self) -> impl Future<Output = Infallible> + use<> {
         let (api, caller) = (Arc::clone(&self.api), Arc::clone(&self.caller));
         let is_own = self.method.service().starts_with(OWN_PACKAGE);
+        let counted = LastingCall::of(&self.client.flow);
         async move {
+            let _counted = counted;
             if is_own {
                 return std::future::pending().await;
             }
@@ -209,7 +207,7 @@ fn encoding(name: Option<&[u8]>, call: &Call) -> Result<Encoding, RpcError> {
     match name {
         None | Some(b"identity" | b"") => Ok(Encoding::Identity),
         Some(b"gzip") => {
-            Ok(Encoding::Gzip(Inflater { account: call.account(), pool: call.api.node.pools.medium.clone() }))
+            Ok(Encoding::Gzip(Inflater { caller: Arc::clone(&call.caller), pool: call.api.node.pools.medium.clone() }))
         }
         Some(other) => Err(RpcError::UnknownEncoding(String::from_utf8_lossy(other).into_owned())),
     }

@@ -15,6 +15,7 @@ use kuorum_base::warn;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, Id};
 
+use super::flow_control::FlowControl;
 use super::listener::ListenerRole;
 use crate::service::caller::Caller;
 
@@ -23,6 +24,9 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// One concurrent call is allowed per this many bytes of the budget.
 const CALL_BYTES: usize = 4 << 10;
 const CALLS_MIN: usize = 10_000;
+/// The calls that a burst leaves to other connections. Node's HTTP/2 library closes a connection when it has queued
+/// 5,000 calls. So with more than that, bursts would fail that the member could take.
+const CALLS_OF_OTHERS: usize = 4_096;
 /// Calls that each client may still have open above the global limit. Above twice that limit, it may have one.
 const CALLS_PER_CLIENT_MIN: usize = 100;
 /// How often an I/O worker checks its clients' progress.
@@ -52,7 +56,7 @@ const DRAINS_MAX: usize = 1_000;
 /// Inbound bytes that calls have not consumed, summed over all clients in whole steps.
 static UNCONSUMED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-pub(super) struct ClientState {
+pub(crate) struct ClientState {
     pub(super) address: SocketAddr,
     /// Set by the TLS handshake or the first request.
     caller: OnceLock<Arc<Caller>>,
@@ -69,6 +73,9 @@ pub(super) struct ClientState {
     /// Small chunks that the client has not read.
     // The lock keeps two values consistent. It is uncontended, since a connection stays on one thread.
     small: Mutex<SmallChunks>,
+    pub(super) flow: Arc<FlowControl>,
+    /// The payload of all DATA frames that the client has sent.
+    received_bytes: AtomicUsize,
     /// Request bytes that were received but not consumed by their calls.
     unconsumed_bytes: AtomicIsize,
     /// The part of them that is counted in [`UNCONSUMED_BYTES`].
@@ -101,9 +108,16 @@ impl ClientState {
             drains: AtomicUsize::new(0),
             budget,
             small: Mutex::default(),
+            flow: Arc::default(),
+            received_bytes: AtomicUsize::new(0),
             unconsumed_bytes: AtomicIsize::new(0),
             counted_bytes: AtomicUsize::new(0),
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn for_test() -> Arc<Self> {
+        Arc::new(Self::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, Budget::new(8 << 20)))
     }
 
     /// Counts a small chunk as queued for the client, or with `is_sent` as sent.
@@ -123,7 +137,17 @@ impl ClientState {
         drop(before);
     }
 
-    /// Counts received request bytes. A negative number means that a call has consumed them.
+    /// Counts request bytes that were read from the socket.
+    pub(super) fn count_received(&self, bytes: usize) {
+        self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.count_inbound(bytes.cast_signed());
+    }
+
+    pub(super) fn received_bytes(&self) -> usize {
+        self.received_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Counts request bytes that no call has consumed yet. A negative number means that one has.
     pub(super) fn count_inbound(&self, bytes: isize) {
         // Clamped, since bytes for ended calls are already subtracted. Only this connection's thread writes the value.
         let unconsumed = (self.unconsumed_bytes.load(Ordering::Relaxed) + bytes).max(0);
@@ -215,6 +239,12 @@ impl CallCounter {
     /// Derives the limit from the budget. Each call takes some kilobytes that the budget does not count.
     pub(super) fn within(budget: &Budget) -> Self {
         Self { open: AtomicUsize::new(0), max: (budget.bytes_max() / CALL_BYTES).max(CALLS_MIN) }
+    }
+
+    /// The calls that a connection may have open without being refused, unless others have many too. A client is told
+    /// to queue further ones.
+    pub(super) fn burst_max(&self) -> u32 {
+        u32::try_from(self.max - CALLS_OF_OTHERS).unwrap_or(u32::MAX)
     }
 }
 

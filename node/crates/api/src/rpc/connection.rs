@@ -255,6 +255,12 @@ fn route(
     if may_call && (!is_secure || is_grpc(&request)) {
         return grpc::serve(api, client, request);
     }
+    // Only the gateway takes large requests. Dropping the credit gives it to the client.
+    if let Some(credit) = request.body_mut().take_credit()
+        && http::gateway::method_at(request.uri().path()).is_some()
+    {
+        request.extensions_mut().insert(Arc::new(credit));
+    }
     request.extensions_mut().insert(Arc::clone(client.caller()));
     request.extensions_mut().insert(Arc::clone(client));
     if is_secure {

@@ -7,7 +7,6 @@ use kuorum_config::Config;
 use tokio::sync::{Semaphore, watch};
 
 use super::client::CallCounter;
-use super::partial::PartialRequests;
 use crate::audit::AuditLog;
 use crate::http;
 use crate::service::Node;
@@ -60,7 +59,6 @@ pub(super) struct ApiContext {
     /// True while there has been no leader for some time.
     pub(super) leaderless: watch::Receiver<bool>,
     pub(super) gateway_permits: Arc<Semaphore>,
-    pub(super) partials: PartialRequests,
     pub(super) calls: Arc<CallCounter>,
 }
 

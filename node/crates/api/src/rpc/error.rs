@@ -38,6 +38,10 @@ pub(crate) enum RpcError {
     },
     /// The stream ended inside a message.
     Truncated,
+    /// The client has stopped sending inside a message.
+    Stalled,
+    /// The same for a shorter time, while others waited for the memory of that message.
+    StalledInTheWay,
     /// A unary call without its message.
     NoMessage,
     /// A unary request does not decode as the method's type.
@@ -70,6 +74,7 @@ impl RpcError {
         match self {
             Self::Refused(refusal) => refusal.limit(),
             Self::MessageTooLarge { .. } | Self::InflatedTooLarge { .. } => Some(Limit::RequestSize),
+            Self::Stalled | Self::StalledInTheWay => Some(Limit::StalledSender),
             _ => None,
         }
     }
@@ -117,7 +122,8 @@ impl RpcError {
             ),
             Self::MalformedJson(reason) => Status::invalid_argument(reason),
             Self::InvalidClientVersion => Status::invalid_argument("etcdserver: invalid client api version"),
-            Self::DeadlineExceeded => Status::deadline_exceeded("context deadline exceeded"),
+            Self::DeadlineExceeded | Self::Stalled => Status::deadline_exceeded("context deadline exceeded"),
+            Self::StalledInTheWay => Self::Refused(Refusal::BudgetExhausted).status(),
             Self::Canceled => Status::cancelled("context canceled"),
             Self::Refused(refusal) => {
                 let (code, text) = errors::describe(refusal);

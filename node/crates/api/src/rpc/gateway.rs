@@ -33,7 +33,8 @@ use super::call::Call;
 use super::client::ClientState;
 use super::context::{ApiContext, RpcOptions};
 use super::error::RpcError;
-use super::frame::RequestStream;
+use super::flow_control::WithheldCredit;
+use super::frame::RequestBody;
 use super::grpc;
 use super::recorder::{CallRecorder, refuse_unopened};
 use crate::http::gateway::{self, ErrorBody};
@@ -99,7 +100,8 @@ fn error_body(status: &Status) -> ErrorBody<'_> {
 pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request) -> Result<Response<Body>, Status> {
     let client = Arc::clone(client_of(&request));
     let has_end = request.extensions().get::<EndlessBody>().is_none();
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    let credit = head.extensions.remove::<Arc<WithheldCredit>>().and_then(Arc::into_inner);
     let headers = call_headers(&head.headers);
     let mut call = Call::new(Arc::clone(&api), Arc::clone(&client), method, &headers).map_err(|error| {
         let error = match error {
@@ -114,20 +116,21 @@ pub(super) async fn call(api: Arc<ApiContext>, method: Method, request: Request)
     let permits = Arc::clone(&call.api.gateway_permits);
     let (input, output) = gateway::messages_of(method);
     let budget = call.api.node.budget.clone();
-    let objects = request::JsonObjects::new(body, input, &call);
+    let objects = request::JsonObjects::new(body, &head, input, &call);
     let messages = match method.kind() {
         StreamingType::Unary | StreamingType::ServerStream => {
-            let message = objects.single(has_end).await.map_err(|error| CallRecorder::start(&call).fail(&error))?;
+            let message =
+                objects.single(credit, has_end).await.map_err(|error| CallRecorder::start(&call).fail(&error))?;
             stream::iter([Ok(message)]).boxed()
         }
         StreamingType::ClientStream | StreamingType::BidiStream => tokio::select! {
-            messages = objects.messages() => messages.map_err(|error| CallRecorder::start(&call).fail(&error))?,
+            messages = objects.messages(credit) => messages.map_err(|error| CallRecorder::start(&call).fail(&error))?,
             // The call itself fails with the error, so that the metrics and the audit log have it.
             error = call.aborted() => stream::iter([Err(error)]).boxed(),
         },
     };
     let permit = permits.acquire_owned().await.map_err(|_| RpcError::from(Refusal::Stopped).status())?;
-    let (head, reply) = grpc::begin(call, RequestStream::Json(messages)).await.into_parts();
+    let (head, reply) = grpc::begin(call, RequestBody::Json(messages)).await.into_parts();
     // A trailers-only response has its status in the headers.
     let refused = Status::from_header_map(&head.headers).filter(|status| status.code() != tonic::Code::Ok);
     let transcoder = JsonResponse::new(reply, output, budget, permit);

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Method as HttpMethod, Request, Response, StatusCode};
 use kuorum_base::budget::BudgetUse;
-use kuorum_base::method::Method;
+use kuorum_base::method::{Method, StreamingType};
 use kuorum_base::warn;
 use kuorum_proto::etcdserverpb::TxnRequest;
 use kuorum_state::refusal::Refusal;
@@ -23,11 +23,12 @@ use prost::{Message, Name};
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::arrival::Received;
 use super::call::Call;
 use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
-use super::frame::{MessageDecoder, RequestStream};
+use super::frame::{MessageDecoder, RequestBody, RequestStream};
 use super::recorder::{CallRecorder, refuse_unopened};
 use super::reply::{self, ReplyBody, ResponseFuture};
 use super::request_body::CountedBody;
@@ -46,7 +47,7 @@ type Messages = MessageDecoder<RequestStream>;
 
 /// Serves one gRPC request.
 pub(super) fn serve(api: &Arc<ApiContext>, client: &Arc<ClientState>, request: Request<CountedBody>) -> ResponseFuture {
-    let (head, body) = request.into_parts();
+    let (head, mut body) = request.into_parts();
     if let Err((code, error)) = check_protocol(&head.method, head.headers.get(CONTENT_TYPE).map(|v| v.as_bytes())) {
         return immediate(reply::not_grpc(code, &error.status()));
     }
@@ -55,15 +56,21 @@ pub(super) fn serve(api: &Arc<ApiContext>, client: &Arc<ClientState>, request: R
         Err(unknown) => return immediate(reply::refused(&RpcError::NoMethod(unknown).status())),
     };
     match Call::new(Arc::clone(api), Arc::clone(client), method, &head.headers) {
-        Ok(call) => begin(call, RequestStream::Grpc(body)),
+        Ok(call) => {
+            // Only the single message of a call can be held back. A stream's small messages would soon use up its window.
+            if matches!(method.kind(), StreamingType::ClientStream | StreamingType::BidiStream) {
+                body.give_credit();
+            }
+            begin(call, RequestBody::Grpc(body))
+        }
         Err(error) => immediate(reply::refused(&refuse_unopened(api, client, method, &head.headers, &error))),
     }
 }
 
 /// Starts a call, from gRPC or from the gateway.
-pub(super) fn begin(call: Call, body: RequestStream) -> ResponseFuture {
-    let ApiContext { options, partials, .. } = &*call.api;
-    let messages = MessageDecoder::new(body, call.encoding.clone(), options.message_bytes_max, partials.clone());
+pub(super) fn begin(call: Call, body: RequestBody) -> ResponseFuture {
+    let stream = RequestStream { body, sender: call.sender() };
+    let messages = MessageDecoder::new(stream, call.encoding.clone(), call.api.options.message_bytes_max);
     dispatch(call, messages)
 }
 
@@ -259,8 +266,9 @@ where
     W: Future<Output = Result<A, Refusal>>,
 {
     let node = &call.api.node;
-    let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
-    let _permit = intake::admit::<Q>(call, &message).await.inspect_err(|_| recorder.received_undecoded(&message))?;
+    let Received { bytes: message, claim } = messages.next().await?.ok_or(RpcError::NoMessage)?;
+    let _permit =
+        intake::admit::<Q>(call, &message, claim).await.inspect_err(|_| recorder.received_undecoded(&message))?;
     recorder.received(&message);
     let request = decode(node, message)?;
     call.check().await?;

@@ -20,11 +20,10 @@ use tokio::time::Instant;
 use super::client::{CONNECTION_WINDOW_BYTES, ClientState, OpenCall};
 use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::establish::HttpSocket;
+use super::flow_control::STREAM_WINDOW_BYTES;
 use super::outbound::BufferedSocket;
 use super::reply::{self, BodyChunk, ReplyBody, ResponseFuture};
 
-/// The flow control window of a stream. It fits the largest message at the default limit, which saves a round trip.
-const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// Bytes of all headers of one request.
@@ -43,6 +42,7 @@ pub(super) async fn serve(
     begin: impl Fn(Request<RecvStream>) -> (ResponseFuture, Option<OpenCall>),
 ) -> io::Result<()> {
     let socket = BufferedSocket::new(socket, client);
+    client.flow.begin(api.calls.burst_max(), api.options.concurrent_streams_max);
     let serving = pin!(async {
         let mut stopping = pin!(becomes_true(api.stopping.clone()));
         let mut connection = tokio::select! {

@@ -4,6 +4,9 @@
 //! closes the connection at about eight thousand. But a client that renews ten thousand leases, or that the server kept
 //! waiting, is no attacker. So adjacent DATA frames of one stream are coalesced here, and reading yields regularly so
 //! that calls can consume them. Header blocks go through [`HeaderBlock`].
+//!
+//! h2 sends one SETTINGS frame, and takes a second acknowledgement for a protocol error. So those of the further frames
+//! of [`super::flow_control`] get a type that h2 ignores.
 
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
@@ -27,12 +30,16 @@ const POLL_FRAMES_MAX: usize = 64;
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The frame header: length, type, flags and stream id.
 const HEAD_BYTES: usize = 9;
+const TYPE_OFFSET: usize = 3;
 /// The frame type that carries messages.
 const DATA: u8 = 0;
 /// The frame types that carry a header block.
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const SETTINGS: u8 = 4;
+const ACK: u8 = 1;
+/// A frame type that is reserved for experiments. Unknown types are ignored (RFC 9113, 4.1).
+const IGNORED: u8 = 0xff;
 /// SETTINGS frames that one connection may send. Each visits all its streams, and ordinary clients send a dozen.
 const SETTINGS_MAX: usize = 500;
 /// The default maximum frame size, which this server does not raise (RFC 9113, 4.2).
@@ -43,7 +50,7 @@ pub(super) struct InboundSocket<S> {
     socket: S,
     client: Arc<ClientState>,
     frames: FrameParser,
-    headers: HeaderBlock,
+    rewrites: Rewrites,
     /// Read since the last yield.
     read_bytes: usize,
     read_frames: usize,
@@ -57,7 +64,7 @@ impl<S> InboundSocket<S> {
             socket,
             client,
             frames: FrameParser::Preface { seen: 0 },
-            headers: HeaderBlock::Untouched,
+            rewrites: Rewrites::new(),
             read_bytes: 0,
             read_frames: 0,
             settings: 0,
@@ -93,12 +100,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for InboundSocket<S> {
         let read = &mut buffer.filled_mut()[start..];
         self.read_bytes += read.len();
         let inbound = &mut *self;
-        let Coalesced { len, frames, data_bytes, settings } = inbound.frames.coalesce(read, &mut inbound.headers);
+        let Coalesced { len, frames, data_bytes, settings } = inbound.frames.coalesce(read, &mut inbound.rewrites);
         self.settings += settings;
         if self.settings > SETTINGS_MAX {
             return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
-        self.client.count_inbound(data_bytes.cast_signed());
+        self.client.count_received(data_bytes);
         self.read_frames += frames;
         buffer.set_filled(start + len);
         Poll::Ready(outcome)
@@ -144,6 +151,27 @@ enum FrameParser {
     NotHttp2,
 }
 
+/// The state of the changes within frames.
+struct Rewrites {
+    headers: HeaderBlock,
+    /// Whether h2 has got the acknowledgement of its SETTINGS.
+    is_acknowledged: bool,
+}
+
+impl Rewrites {
+    fn new() -> Self {
+        Self { headers: HeaderBlock::Untouched, is_acknowledged: false }
+    }
+
+    /// Whether a frame is hidden from h2, given its header as far as it has arrived. That must be decided before the
+    /// type is passed on. If the flags come only with the next read, an empty SETTINGS frame is an acknowledgement.
+    fn hides(&self, head: &[u8]) -> bool {
+        let is_acknowledgement =
+            head.starts_with(&[0, 0, 0, SETTINGS]) && head.get(4).is_none_or(|flags| flags & ACK != 0);
+        is_acknowledgement && self.is_acknowledged
+    }
+}
+
 struct Coalesced {
     /// Bytes that remain after coalescing.
     len: usize,
@@ -157,8 +185,8 @@ struct Coalesced {
 const NEXT_FRAME: FrameParser = FrameParser::Head { bytes: [0; HEAD_BYTES], seen: 0 };
 
 impl FrameParser {
-    /// Coalesces complete, adjacent DATA frames of one stream in place. Passes header blocks to `headers`.
-    fn coalesce(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> Coalesced {
+    /// Coalesces complete, adjacent DATA frames of one stream in place. Passes all other bytes to `rewrites`.
+    fn coalesce(&mut self, bytes: &mut [u8], rewrites: &mut Rewrites) -> Coalesced {
         let (mut from, mut to, mut frames, mut data_bytes, mut settings) = (0, 0, 0, 0, 0);
         // The offset of the previous frame's header, if the next frame may be appended to it.
         let mut last: Option<usize> = None;
@@ -182,7 +210,7 @@ impl FrameParser {
                     frames += usize::from(matches!(self, Self::Head { seen: 0, .. }));
                     let is_data = matches!(self, Self::Payload { kind: DATA, .. });
                     let is_head = matches!(self, Self::Head { .. });
-                    let passed = self.advance(&mut bytes[from..], headers);
+                    let passed = self.advance(&mut bytes[from..], rewrites);
                     settings += usize::from(is_head && matches!(self, Self::Payload { kind: SETTINGS, .. }));
                     data_bytes += if is_data { passed } else { 0 };
                     passed
@@ -197,7 +225,7 @@ impl FrameParser {
     }
 
     /// Advances over bytes that are not coalesced, and returns their number.
-    fn advance(&mut self, bytes: &mut [u8], headers: &mut HeaderBlock) -> usize {
+    fn advance(&mut self, bytes: &mut [u8], rewrites: &mut Rewrites) -> usize {
         match self {
             Self::NotHttp2 => bytes.len(),
             Self::Preface { seen } => {
@@ -214,11 +242,16 @@ impl FrameParser {
             Self::Head { bytes: head, seen } => {
                 let passed = bytes.len().min(HEAD_BYTES - *seen);
                 head[*seen..*seen + passed].copy_from_slice(&bytes[..passed]);
+                if *seen <= TYPE_OFFSET && rewrites.hides(&head[..*seen + passed]) {
+                    head[TYPE_OFFSET] = IGNORED;
+                    bytes[TYPE_OFFSET - *seen] = IGNORED;
+                }
                 *seen += passed;
                 if *seen == HEAD_BYTES {
                     if head[3] == HEADERS {
-                        *headers = HeaderBlock::begin(head[4]);
+                        rewrites.headers = HeaderBlock::begin(head[4]);
                     }
+                    rewrites.is_acknowledged |= head[3] == SETTINGS && head[4] & ACK != 0;
                     *self = Self::Payload { left: payload_bytes(head), kind: head[3] };
                 }
                 passed
@@ -226,7 +259,7 @@ impl FrameParser {
             Self::Payload { left, kind } => {
                 let passed = bytes.len().min(*left);
                 if matches!(*kind, HEADERS | CONTINUATION) {
-                    headers.rewrite(&mut bytes[..passed]);
+                    rewrites.headers.rewrite(&mut bytes[..passed]);
                 }
                 *left -= passed;
                 if *left == 0 {
@@ -269,10 +302,8 @@ fn join_heads(bytes: &mut [u8], last: usize, next: usize, more_bytes: usize) -> 
 mod tests {
     use std::collections::BTreeMap;
 
-    use kuorum_base::budget::Budget;
     use tokio::io::AsyncReadExt as _;
 
-    use super::super::listener::ListenerRole;
     use super::*;
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
@@ -298,11 +329,11 @@ mod tests {
 
     /// Rewrites `sent`, read in chunks of `step` bytes.
     fn joined(sent: &[u8], step: usize) -> Vec<u8> {
-        let (mut frames, mut headers) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched);
+        let (mut frames, mut rewrites) = (FrameParser::Preface { seen: 0 }, Rewrites::new());
         let mut left = Vec::new();
         for chunk in sent.chunks(step) {
             let mut chunk = chunk.to_vec();
-            let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut headers);
+            let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut rewrites);
             assert!(len > 0, "a read of nothing would be the end");
             left.extend_from_slice(&chunk[..len]);
         }
@@ -331,6 +362,18 @@ mod tests {
     }
 
     #[test]
+    fn only_the_first_acknowledgement_of_settings_reaches_h2() {
+        let (own, acknowledgement) = (frame(SETTINGS, 0, 0, &[]), frame(SETTINGS, ACK, 0, &[]));
+        let (hidden, later) = (frame(IGNORED, ACK, 0, &[]), frame(SETTINGS, 0, 0, &[0, 4, 0, 1, 0, 0]));
+        let sent = [PREFACE, &own, &acknowledgement, &acknowledgement, &later, &acknowledgement].concat();
+        for step in 1..=sent.len() {
+            assert_eq!(joined(&sent, step), [PREFACE, &own, &acknowledgement, &hidden, &later, &hidden].concat());
+        }
+        let sent = [PREFACE, &own, &acknowledgement, &own].concat();
+        assert_eq!(joined(&sent, sent.len()), sent);
+    }
+
+    #[test]
     fn other_protocols_are_left_alone() {
         let data = frame(DATA, 0, 3, b"x");
         let page = [b"GET / HTTP/1.1\r\n\r\n", &data[..], &data].concat();
@@ -341,10 +384,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_is_disconnected_only_if_its_input_is_not_consumed() {
-        let budget = Budget::new(8 << 20);
         let sent = [PREFACE, &frame(DATA, 0, 3, &[7; 16_000]).repeat(200)].concat();
         for is_consumed in [true, false] {
-            let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, budget.clone()));
+            let client = ClientState::for_test();
             let mut inbound = InboundSocket::new(&sent[..], Arc::clone(&client));
             let (mut buffer, mut read) = (vec![0; 64 << 10], 0);
             let outcome = loop {
@@ -375,7 +417,7 @@ mod tests {
     }
 
     fn yields_for(sent: &[u8], step: usize) -> usize {
-        let client = Arc::new(ClientState::new(([127, 0, 0, 1], 1).into(), ListenerRole::Client, Budget::new(8 << 20)));
+        let client = ClientState::for_test();
         let mut inbound = InboundSocket::new(sent, client);
         let mut buffer = vec![0; step];
         let (mut read, mut polls) = (0, 0);

@@ -1,5 +1,5 @@
 //! Buffers what h2 writes during one poll of its connection. h2 itself makes a system call for each frame of a kilobyte
-//! or more.
+//! or more. The frames of [`super::flow_control`] join the buffer here.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -35,12 +35,25 @@ struct Buffered<S> {
     /// The bytes that count as unread for the client.
     counted: usize,
     read_at: Instant,
+    /// Whether h2 has flushed since its last write. It flushes only whole frames.
+    is_between_frames: bool,
+    /// Whether a read was put off, because too many of those frames were unsent.
+    is_read_paused: bool,
 }
 
 impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
     pub(super) fn new(socket: S, client: &Arc<ClientState>) -> Self {
         let (socket, client) = (InboundSocket::new(socket, Arc::clone(client)), Arc::clone(client));
-        let buffered = Buffered { socket, client, buffer: Vec::new(), written: 0, counted: 0, read_at: Instant::now() };
+        let buffered = Buffered {
+            socket,
+            client,
+            buffer: Vec::new(),
+            written: 0,
+            counted: 0,
+            read_at: Instant::now(),
+            is_between_frames: false,
+            is_read_paused: false,
+        };
         Self(Arc::new(Mutex::new(buffered)))
     }
 
@@ -57,7 +70,7 @@ impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
     pub(super) async fn drive<T>(&self, connection: impl Future<Output = T>) -> io::Result<T> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
-            self.0.lock().socket.begin_poll();
+            self.0.lock().begin_poll(cx);
             let polled = connection.as_mut().poll(cx);
             match (polled, self.0.lock().end_poll(cx)) {
                 (Poll::Pending, Poll::Ready(Err(error))) => Poll::Ready(Err(error)),
@@ -69,8 +82,26 @@ impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Buffered<S> {
+    fn begin_poll(&mut self, cx: &Context<'_>) {
+        self.socket.begin_poll();
+        self.client.flow.set_task(cx.waker());
+    }
+
+    fn add_flow_frames(&mut self) {
+        if self.is_between_frames && self.buffer.len() < BUFFER_BYTES {
+            self.client.flow.take_frames(&mut self.buffer);
+        }
+    }
+
     fn end_poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.add_flow_frames();
         let drained = self.poll_drain(cx);
+        let has_frames = self.is_between_frames && self.client.flow.has_frames();
+        // No event will announce that the buffer has room for the frames now, or that reading may continue.
+        if matches!(drained, Poll::Ready(Ok(()))) && (self.is_read_paused || has_frames) {
+            self.is_read_paused = false;
+            cx.waker().wake_by_ref();
+        }
         if self.buffer.capacity() >= BUFFER_BYTES && self.buffer.len() < BUFFER_BYTES / 2 {
             let rest = self.buffer.split_off(std::mem::take(&mut self.written));
             self.buffer.clear();
@@ -118,6 +149,10 @@ impl<S> Drop for Buffered<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for BufferedSocket<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut buffered = self.0.lock();
+        if buffered.client.flow.is_congested() {
+            buffered.is_read_paused = true;
+            return Poll::Pending;
+        }
         Pin::new(&mut buffered.socket).poll_read(cx, buffer).map_ok(|()| buffered.read_at = Instant::now())
     }
 }
@@ -128,6 +163,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         if buffered.buffer.len() >= BUFFER_BYTES {
             ready!(buffered.poll_drain(cx))?;
         }
+        buffered.is_between_frames = false;
         let buffer = &mut buffered.buffer;
         if buffer.capacity() == 0 {
             *buffer = SPARE_BUFFER.take();
@@ -141,6 +177,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut buffered = self.0.lock();
+        buffered.is_between_frames = true;
+        buffered.add_flow_frames();
         // The handshake is sent at once. If the client has left meanwhile, that fails before any of its calls starts.
         if buffered.client.is_active() { Poll::Ready(Ok(())) } else { buffered.poll_drain(cx) }
     }

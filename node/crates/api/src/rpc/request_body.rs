@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 
 use super::client::ClientState;
 use super::context::{ApiContext, becomes_true};
+use super::flow_control::WithheldCredit;
 
 /// How long a request body is drained after its response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,11 +58,32 @@ pub(crate) struct CountedBody {
     body: Option<IncomingBody>,
     client: Arc<ClientState>,
     api: Arc<ApiContext>,
+    /// Set until the credit that is withheld from an HTTP/2 stream is taken.
+    narrow_stream: Option<u32>,
 }
 
 impl CountedBody {
     pub(super) fn new(body: IncomingBody, client: &Arc<ClientState>, api: &Arc<ApiContext>) -> Self {
-        Self { body: Some(body), client: Arc::clone(client), api: Arc::clone(api) }
+        let narrow_stream = match &body {
+            IncomingBody::Http1(_) => None,
+            IncomingBody::Http2(stream) => Some(stream.stream_id().as_u32()),
+        };
+        Self { body: Some(body), client: Arc::clone(client), api: Arc::clone(api), narrow_stream }
+    }
+
+    /// Takes the credit without which an HTTP/2 client can send only the beginning of the body.
+    pub(super) fn take_credit(&mut self) -> Option<WithheldCredit> {
+        let stream = self.narrow_stream.take()?;
+        (!self.is_end_stream()).then(|| WithheldCredit { flow: Arc::clone(&self.client.flow), stream })
+    }
+
+    /// Lets the client send the whole body.
+    pub(super) fn give_credit(&mut self) {
+        drop(self.take_credit());
+    }
+
+    pub(super) fn client(&self) -> &Arc<ClientState> {
+        &self.client
     }
 }
 
@@ -72,10 +94,15 @@ impl Drop for CountedBody {
         let Some(mut body) = self.body.take().filter(|body| !body.is_end_stream()) else { return };
         let (Some(permit), Ok(runtime)) = (self.client.try_drain(), Handle::try_current()) else { return };
         let (client, stopping) = (Arc::clone(&self.client), self.api.stopping.clone());
+        let mut narrow_stream = self.narrow_stream;
         runtime.spawn(async move {
             let _permit = permit;
             let rest = async {
                 while let Some(Ok(frame)) = body.frame().await {
+                    // Most clients have only the end of the stream left to send, which needs no credit.
+                    if let Some(stream) = narrow_stream.take_if(|_| !body.is_end_stream()) {
+                        drop(WithheldCredit { flow: Arc::clone(&client.flow), stream });
+                    }
                     client.count_inbound(-bytes_of(&frame));
                 }
             };

@@ -1,10 +1,11 @@
 //! The identity and per-connection load of a client. Every handler gets one `Caller` with each request.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// Keys that one client's reads may visit on its I/O worker per [`BUSY_WINDOW`], which takes a quarter of that time.
@@ -18,6 +19,10 @@ const BUSY_KEYS_MIN: u64 = 64;
 /// etcd's client logs in for each stream that it opens: watches, leases, and each single keep-alive.
 const PASSWORDS_MAX: u64 = 4;
 const PASSWORD_INTERVAL: Duration = Duration::from_secs(5);
+/// Writes that one connection has in flight. Raft refuses those of all clients at four times as many.
+const WRITES_MAX: usize = 4_096;
+
+static NEXT_CONNECTION: AtomicU64 = AtomicU64::new(0);
 
 #[derive(Clone)]
 pub struct Caller {
@@ -38,42 +43,32 @@ pub struct Caller {
 
 /// The load that one connection causes.
 struct ConnectionLoad {
+    number: u64,
     opened: Instant,
     /// The number of the last [`BUSY_WINDOW`] with counted reads, and the keys that they visited in it.
     window: AtomicU64,
     keys: AtomicU64,
     passwords: AtomicU64,
-    /// Bytes of large requests that are queued or in flight.
-    request_bytes: AtomicUsize,
+    writes: Semaphore,
     /// The peer's address for plugins, formatted once.
     peer_text: OnceLock<String>,
-}
-
-/// Counts a large request against its connection until dropped.
-pub(super) struct RequestShare {
-    load: Arc<ConnectionLoad>,
-    bytes: usize,
-}
-
-impl RequestShare {
-    /// Bytes of all large requests of the connection.
-    pub(super) fn bytes(&self) -> usize {
-        self.load.request_bytes.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for RequestShare {
-    fn drop(&mut self) {
-        self.load.request_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
 }
 
 impl Caller {
     /// A caller with neither a user name nor a certificate.
     pub(crate) fn anonymous(peer: SocketAddr) -> Self {
         let [window, keys, passwords] = [const { AtomicU64::new(0) }; 3];
-        let (request_bytes, peer_text) = (AtomicUsize::new(0), OnceLock::new());
-        let load = ConnectionLoad { opened: Instant::now(), window, keys, passwords, request_bytes, peer_text };
+        let writes = Semaphore::new(WRITES_MAX);
+        let number = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
+        let load = ConnectionLoad {
+            number,
+            opened: Instant::now(),
+            window,
+            keys,
+            passwords,
+            writes,
+            peer_text: OnceLock::new(),
+        };
         Self {
             peer,
             user: None,
@@ -135,10 +130,18 @@ impl Caller {
         }
     }
 
-    /// Counts a large request.
-    pub(super) fn count_request(&self, bytes: usize) -> RequestShare {
-        self.load.request_bytes.fetch_add(bytes, Ordering::Relaxed);
-        RequestShare { load: Arc::clone(&self.load), bytes }
+    /// Tells this connection from all others, even where their addresses are equal.
+    pub(super) fn connection_number(&self) -> u64 {
+        self.load.number
+    }
+
+    /// Waits until the connection may have another write in flight. Each ends within the request timeout.
+    pub(super) async fn write_turn(&self) -> SemaphorePermit<'_> {
+        match self.load.writes.try_acquire() {
+            Ok(turn) => turn,
+            // Boxed, since every write allocates and moves this future.
+            Err(_) => Box::pin(self.load.writes.acquire()).await.expect("the semaphore is never closed"),
+        }
     }
 
     /// Counts a password check. Returns true if the connection exceeds its rate limit.

@@ -1,28 +1,38 @@
 //! Bounds the memory of requests, from their arrival until their response.
 //!
-//! - The *encoded* bytes exist already, so a request that does not fit is refused. Callers without a login, and
-//!   connections above their share, get only half of this budget.
+//! - The *encoded* bytes are claimed as soon as their length is known. The client waits with the rest until the claim is
+//!   granted. The [`ledger`] decides when.
 //! - The *decoded* form can be a hundred times as large, if the request has long lists. So such a request waits, still
 //!   encoded, until it fits. One that exceeds the whole budget runs alone.
 //!
 //! Small requests count for neither. The limit on the number of calls bounds them.
 
+mod ledger;
+
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use kuorum_base::budget::Budget;
 use kuorum_state::limit::Limit;
 use kuorum_state::refusal::Refusal;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::caller::{Caller, RequestShare};
+pub(crate) use self::ledger::{Backlog, Outcomes, Stage};
+use self::ledger::{ClaimId, Claimant, Ledger, Limits};
+use super::caller::Caller;
 
 /// A smaller request takes less than its call.
 pub(crate) const COUNTED_BYTES_MIN: usize = 4 << 10;
-const ENCODED_BYTES_MAX: u32 = 256 << 20;
-/// The most that one request counts for, so that several fit whatever the request size limit is.
-const ENCODED_BYTES_EACH: u32 = ENCODED_BYTES_MAX / 4;
-/// One connection's share.
-const CONNECTION_BYTES_MAX: usize = (ENCODED_BYTES_MAX / 8) as usize;
+/// The budget for encoded requests is half of the budget for responses, within these bounds. The lower one has the
+/// shares of four connections, and suits a container of 512 MiB.
+const ENCODED_BYTES_MIN: usize = 64 << 20;
+const ENCODED_BYTES_MAX: usize = 256 << 20;
+/// The parts of waiting messages that have arrived may take this share of the budget for responses, as a divisor.
+const EARLY_DIVISOR: usize = 8;
+/// A connection may have sent its whole window when it learns to wait. This has room for those of about thirty.
+const EARLY_BYTES_MIN: usize = 128 << 20;
 
 /// The memory for an element of a list. An operation of a transaction has about 128 bytes. It is copied for its
 /// admission, decoded again by apply, and has a response.
@@ -36,44 +46,65 @@ const DECODED_BYTES_MAX: u32 = 64 << 20;
 const DECODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct RequestBudget {
-    encoded: Arc<Semaphore>,
+    ledger: SharedLedger,
+    encoded_bytes_max: usize,
     ordinary: Arc<Semaphore>,
     long: Arc<Semaphore>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+// A lock, since all I/O workers claim from one budget. Small requests never take it.
+#[derive(Clone)]
+struct SharedLedger(Arc<Mutex<Ledger>>);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     Normal,
-    /// The request fits only while half of the budget is free.
+    /// All such requests together get half of the budget.
     Low,
 }
 
-/// Counts the encoded requests of one call.
+/// Claims memory for the encoded requests of one call.
 #[derive(Clone)]
 pub(crate) struct RequestAccount {
-    encoded: Arc<Semaphore>,
-    pub(crate) caller: Arc<Caller>,
-    priority: Priority,
+    ledger: SharedLedger,
+    claimant: Claimant,
 }
 
-/// Counts an encoded request until it is dropped.
-pub(crate) struct EncodedPermit {
-    _bytes: OwnedSemaphorePermit,
-    _share: RequestShare,
+/// The memory of one encoded request, or its place in the queue for that. Dropping it releases either.
+pub(crate) struct Claim {
+    ledger: SharedLedger,
+    id: ClaimId,
+    is_granted: bool,
+}
+
+/// The figures for the metrics.
+pub(crate) struct RequestUsage {
+    pub(crate) bytes: usize,
+    pub(crate) bytes_max: usize,
+    pub(crate) waiting: usize,
 }
 
 impl RequestBudget {
-    pub fn new() -> Self {
-        let budget = |bytes: u32| Arc::new(Semaphore::new(bytes as usize));
-        Self {
-            encoded: budget(ENCODED_BYTES_MAX),
-            ordinary: budget(DECODED_BYTES_MAX),
-            long: budget(DECODED_BYTES_MAX),
-        }
+    pub fn beside(responses: &Budget) -> Self {
+        let encoded_bytes_max = (responses.bytes_max() / 2).clamp(ENCODED_BYTES_MIN, ENCODED_BYTES_MAX);
+        let early_bytes_max = (responses.bytes_max() / EARLY_DIVISOR).max(EARLY_BYTES_MIN);
+        let ledger = Ledger::new(Limits { granted_bytes_max: encoded_bytes_max, early_bytes_max });
+        let [ordinary, long] = [(); 2].map(|()| Arc::new(Semaphore::new(DECODED_BYTES_MAX as usize)));
+        Self { ledger: SharedLedger(Arc::new(Mutex::new(ledger))), encoded_bytes_max, ordinary, long }
     }
 
-    pub(crate) fn account(&self, caller: &Arc<Caller>, priority: Priority) -> RequestAccount {
-        RequestAccount { encoded: Arc::clone(&self.encoded), caller: Arc::clone(caller), priority }
+    pub(crate) fn account(&self, caller: &Caller, priority: Priority) -> RequestAccount {
+        let claimant = Claimant { connection: caller.connection_number(), priority };
+        RequestAccount { ledger: self.ledger.clone(), claimant }
+    }
+
+    pub(crate) fn has_room_for_low_priority(&self) -> bool {
+        self.ledger.with(|ledger| ledger.has_room_for_low_priority())
+    }
+
+    pub(crate) fn usage(&self) -> RequestUsage {
+        let bytes_max = self.encoded_bytes_max;
+        self.ledger.with(|ledger| RequestUsage { bytes: ledger.granted_bytes(), bytes_max, waiting: ledger.waiting() })
     }
 
     /// Waits until a request with this many list elements may be decoded, in FIFO order.
@@ -88,20 +119,72 @@ impl RequestBudget {
     }
 }
 
-impl RequestAccount {
-    /// Counts the bytes of a request.
-    ///
-    /// # Errors
-    /// `TooManyRequests` if they do not fit.
-    pub(crate) fn hold(&self, bytes: usize) -> Result<EncodedPermit, Refusal> {
-        let held = Arc::clone(&self.encoded).try_acquire_many_owned(permits(bytes, ENCODED_BYTES_EACH));
-        let held = held.map_err(|_| Refusal::TooManyRequests(Limit::RequestBudget))?;
-        let share = self.caller.count_request(held.num_permits());
-        let must_yield = self.priority == Priority::Low || share.bytes() > CONNECTION_BYTES_MAX;
-        if must_yield && self.encoded.available_permits() < ENCODED_BYTES_MAX as usize / 2 {
-            return Err(Refusal::TooManyRequests(Limit::RequestBudget));
+impl SharedLedger {
+    /// Uses the ledger, and then wakes the tasks whose claims it has granted.
+    fn with<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.0.lock();
+        let result = work(&mut ledger);
+        let woken = ledger.take_woken();
+        drop(ledger);
+        for task in woken {
+            task.wake();
         }
-        Ok(EncodedPermit { _bytes: held, _share: share })
+        result
+    }
+}
+
+impl RequestAccount {
+    pub(crate) fn claim(self, bytes: usize, stage: Stage) -> Claim {
+        let (id, is_granted) = self.ledger.with(|ledger| {
+            let id = ledger.claim(self.claimant, bytes, stage);
+            (id, ledger.is_granted(id))
+        });
+        Claim { ledger: self.ledger, id, is_granted }
+    }
+}
+
+impl Claim {
+    pub(crate) fn poll_granted(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if !self.is_granted {
+            self.is_granted = self.ledger.with(|ledger| {
+                ledger.set_task(self.id, cx.waker());
+                ledger.is_granted(self.id)
+            });
+        }
+        if self.is_granted { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Notes how much of the message has arrived. That matters only while the claim waits.
+    pub(crate) fn set_received(&self, bytes: usize) -> Backlog {
+        if self.is_granted {
+            return Backlog::Short;
+        }
+        self.ledger.with(|ledger| ledger.set_early_bytes(self.id, bytes))
+    }
+
+    /// Notes that the message is whole, and corrects its size.
+    pub(crate) fn complete(&self, bytes: usize) {
+        self.ledger.with(|ledger| ledger.complete(self.id, bytes));
+    }
+
+    pub(crate) fn count_stall(&self) {
+        self.ledger.with(|ledger| ledger.count_stall(self.id));
+    }
+
+    /// What has become of the other messages of its connection.
+    pub(crate) fn outcomes(&self) -> Outcomes {
+        self.ledger.with(|ledger| ledger.outcomes(self.id))
+    }
+
+    /// Whether another connection waits for the room that this arriving message takes.
+    pub(crate) fn is_in_the_way(&self) -> bool {
+        self.ledger.with(|ledger| ledger.is_in_the_way(self.id))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.ledger.with(|ledger| ledger.release(self.id));
     }
 }
 
@@ -116,23 +199,9 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn unknown_callers_and_greedy_connections_leave_half_to_the_others() {
-        let budget = RequestBudget::new();
-        let connection = |priority| budget.account(&Arc::new(Caller::anonymous(([127, 0, 0, 1], 1).into())), priority);
-        let greedy = connection(Priority::Normal);
-        let half = [greedy.hold(usize::MAX).unwrap(), greedy.hold(usize::MAX).unwrap()];
-        assert!(greedy.hold(1).is_err());
-        assert!(connection(Priority::Low).hold(1).is_err());
-        let others = [(); 4].map(|()| connection(Priority::Normal).hold(CONNECTION_BYTES_MAX).unwrap());
-        assert!(connection(Priority::Normal).hold(1).is_err());
-        drop((half, others));
-        assert!(connection(Priority::Low).hold(1).is_ok());
-    }
-
     #[tokio::test]
     async fn the_longest_requests_run_one_at_a_time_and_delay_no_ordinary_one() {
-        let budget = RequestBudget::new();
+        let budget = RequestBudget::beside(&Budget::new(0));
         let first = budget.reserve_decoded(usize::MAX).await.unwrap();
         let mut second = budget.reserve_decoded(200_000).boxed();
         assert!((&mut second).now_or_never().is_none());

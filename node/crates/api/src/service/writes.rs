@@ -90,6 +90,7 @@ impl AdmissionPool {
 /// Proposes a write that the policies allow. Repeats the check if they change meanwhile. Rare steps are boxed, here and
 /// below, since every write allocates and moves this future.
 pub(super) async fn propose(node: &Arc<Node>, caller: &Arc<Caller>, write: WriteRequest) -> ProposalResult {
+    let _turn = caller.write_turn().await;
     let mut retries = AdmissionRetries::new(node);
     let delay = node.watch.write_delay();
     if !delay.is_zero() && !matches!(write, WriteRequest::LeaseGrant { .. } | WriteRequest::LeaseRevoke(_)) {
@@ -179,7 +180,7 @@ async fn propose_once(
             Box::pin(full_disk::on_refusal(node, refusal, retries.deadline, admit)).await?
         }
     };
-    let write_permit = node.large_writes.acquire(admitted.request_bytes(), retries.deadline).await?;
+    let write_permit = node.large_writes.acquire(admitted.request_bytes(), node.request_timeout).await?;
     // Users may have changed while a large write waited.
     let permit = if write_permit.is_some() { authorization::permit_write(node, caller, write).await? } else { permit };
     let admitted = admitted.with_author(permit.author);
@@ -189,7 +190,9 @@ async fn propose_once(
     let consensus = node.consensus.clone();
     let proposed = tokio::spawn(async move {
         let result = consensus.propose(admitted).await;
-        drop(write_permit);
+        if result.is_ok() {
+            write_permit.commit();
+        }
         result
     });
     proposed.await.map_err(|_| Refusal::Stopped)?

@@ -1,40 +1,69 @@
-//! Counts the inbound bytes of a WebSocket, so that a partial message is bounded like any partial request.
+//! Counts the inbound bytes of a WebSocket, so that its messages wait for their memory like any other.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use kuorum_state::limit::Limit;
+use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::rpc::partial::{PartialRequest, PartialRequests};
+use crate::rpc::arrival::{Arrival, Extent, Transport};
+use crate::rpc::error::RpcError;
+use crate::service::Node;
+use crate::service::caller::Caller;
+use crate::service::request_budget::{Claim, Priority, RequestAccount};
+
+/// The size of the library's read buffer, and so of one read.
+pub(super) const READ_BYTES: usize = 16 << 10;
 
 /// The connection underneath a WebSocket.
 pub(super) struct CountedSocket {
-    connection: TokioIo<Upgraded>,
+    pub(super) connection: TokioIo<Upgraded>,
     message: PartialMessage,
 }
 
 /// The message that is being received. Cheap to clone.
+// A lock, since the WebSocket owns the connection. It is uncontended: both are in one task.
 #[derive(Clone)]
-pub(super) struct PartialMessage {
-    partials: PartialRequests,
-    // A lock, since the WebSocket owns the connection. It is uncontended: both are on one I/O worker.
-    received: Arc<Mutex<Option<Received>>>,
-}
+pub(super) struct PartialMessage(Arc<Mutex<Incoming>>);
 
-/// The part of a message that has arrived.
-struct Received {
-    partial: PartialRequest,
+struct Incoming {
+    node: Arc<Node>,
+    account: RequestAccount,
+    message_bytes_max: usize,
+    /// The bytes of the message that have arrived.
     bytes: usize,
+    arrival: Option<Arrival>,
+    /// The library's read buffer keeps the size of the largest message for as long as the socket is open.
+    buffer_bytes: usize,
+    buffer_claim: Option<Claim>,
+    /// Why the last read has failed.
+    refusal: Option<RpcError>,
 }
 
 impl CountedSocket {
-    pub(super) fn new(connection: TokioIo<Upgraded>, partials: &PartialRequests) -> Self {
-        Self { connection, message: PartialMessage { partials: partials.clone(), received: Arc::default() } }
+    pub(super) fn new(
+        connection: TokioIo<Upgraded>,
+        node: &Arc<Node>,
+        caller: &Caller,
+        message_bytes_max: usize,
+    ) -> Self {
+        let incoming = Incoming {
+            node: Arc::clone(node),
+            account: node.request_budget.account(caller, Priority::Low),
+            message_bytes_max,
+            bytes: 0,
+            arrival: None,
+            buffer_bytes: READ_BYTES,
+            buffer_claim: None,
+            refusal: None,
+        };
+        Self { connection, message: PartialMessage(Arc::new(Mutex::new(incoming))) }
     }
 
     pub(super) fn message(&self) -> PartialMessage {
@@ -43,44 +72,72 @@ impl CountedSocket {
 }
 
 impl PartialMessage {
-    /// Stops counting, because the message is complete.
+    /// Notes that the message is whole. If it has enlarged the read buffer, its claim now stands for that.
     pub(super) fn complete(&self) {
-        *self.received.lock() = None;
+        let incoming = &mut *self.0.lock();
+        let bytes = std::mem::take(&mut incoming.bytes);
+        if let Some(claim) = incoming.arrival.take().filter(Arrival::is_granted).and_then(Arrival::into_claim)
+            && bytes > incoming.buffer_bytes
+        {
+            claim.complete(bytes);
+            incoming.buffer_claim = Some(claim);
+            incoming.buffer_bytes = bytes;
+        }
     }
 
     /// Subtracts the bytes of a control frame, which may arrive between the frames of a message.
     pub(super) fn subtract(&self, bytes: usize) {
-        let mut received = self.received.lock();
-        if let Some(held) = &mut *received {
-            held.bytes = held.bytes.saturating_sub(bytes);
-        }
-        if received.as_ref().is_some_and(|held| held.bytes == 0) {
-            *received = None;
+        let mut incoming = self.0.lock();
+        incoming.bytes = incoming.bytes.saturating_sub(bytes);
+        if incoming.bytes == 0 {
+            incoming.arrival = None;
         }
     }
 
-    /// Whether the partial message has timed out or was evicted.
-    pub(super) fn must_abort(&self) -> bool {
-        self.received.lock().as_ref().is_some_and(|Received { partial, bytes }| partial.must_abort(*bytes))
+    /// Resolves when the message is refused. A read notices that by itself.
+    pub(super) async fn refused(&self) -> RpcError {
+        std::future::poll_fn(|cx| match self.0.lock().poll_permission(cx) {
+            Poll::Ready(Err(refusal)) => Poll::Ready(refusal),
+            Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+        })
+        .await
     }
 
-    fn grow(&self, more: usize) {
-        let mut received = self.received.lock();
-        let Received { partial, bytes } =
-            received.get_or_insert_with(|| Received { partial: self.partials.begin(), bytes: 0 });
-        *bytes += more;
-        partial.grow(*bytes);
+    /// The refusal for which a read has failed.
+    pub(super) fn take_refusal(&self) -> Option<RpcError> {
+        self.0.lock().refusal.take()
+    }
+}
+
+impl Incoming {
+    fn poll_permission(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RpcError>> {
+        if self.bytes == 0 {
+            return Poll::Ready(Ok(()));
+        }
+        let arrival =
+            self.arrival.get_or_insert_with(|| Arrival::new(self.account.clone(), Transport::Exclusive, None));
+        // The length is in the library's hands. So a message that outgrows the buffer claims the most that it may have.
+        let expected = if self.bytes > self.buffer_bytes { self.message_bytes_max } else { 0 };
+        // Waiting would not help: the buffers of other WebSockets are held for good.
+        if expected > 0 && !arrival.has_claim() && !self.node.request_budget.has_room_for_low_priority() {
+            return Poll::Ready(Err(Refusal::TooManyRequests(Limit::RequestBudget).into()));
+        }
+        arrival.advance(Extent { received: self.bytes, expected });
+        arrival.poll_permission(cx)
     }
 }
 
 impl AsyncRead for CountedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        let outcome = Pin::new(&mut self.connection).poll_read(cx, buffer);
-        let more = buffer.filled().len() - before;
-        if more > 0 {
-            self.message.grow(more);
+        let Self { connection, message } = &mut *self;
+        let mut incoming = message.0.lock();
+        if let Err(refusal) = ready!(incoming.poll_permission(cx)) {
+            incoming.refusal = Some(refusal);
+            return Poll::Ready(Err(io::ErrorKind::QuotaExceeded.into()));
         }
+        let before = buffer.filled().len();
+        let outcome = Pin::new(connection).poll_read(cx, buffer);
+        incoming.bytes += buffer.filled().len() - before;
         outcome
     }
 }

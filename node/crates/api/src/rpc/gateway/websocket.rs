@@ -22,7 +22,6 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use kuorum_base::debug;
-use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use sha1::{Digest as _, Sha1};
 use tokio::sync::mpsc;
@@ -32,22 +31,19 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::incoming::CountedSocket;
+use super::incoming::{CountedSocket, READ_BYTES};
 use super::outgoing::{Framing, LineFrames};
 use super::request::JSON_SIZE_FACTOR;
 use crate::rpc::client::ClientState;
 use crate::rpc::context::ApiContext;
-use crate::service::errors;
-use crate::service::request_budget::{EncodedPermit, Priority, RequestAccount};
+use crate::rpc::error::RpcError;
+use crate::rpc::limit_log;
 
 /// The GUID that a server appends to `Sec-WebSocket-Key` (RFC 6455).
 const ACCEPT_SUFFIX: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Precedes the token in `Sec-WebSocket-Protocol`, the only header that browsers let a script set.
 const BEARER: &str = "Bearer";
 
-/// How often a partial message is checked for timeout or eviction.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const READ_BYTES: usize = 16 << 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A control frame has 125 bytes, of which the code takes two (RFC 6455, 5.5).
 const CLOSE_REASON_BYTES_MAX: usize = 123;
@@ -142,26 +138,18 @@ fn close_frame(reason: &str) -> CloseFrame {
     CloseFrame { code: CloseCode::Error, reason: reason.into() }
 }
 
-/// Counts the library's read buffer, which keeps the size of the largest message for as long as the socket is open.
-struct ReadBuffer {
-    account: RequestAccount,
-    bytes: usize,
-    permit: Option<EncodedPermit>,
-}
-
-impl ReadBuffer {
-    fn of(call: &WebSocketCall) -> Self {
-        let account = call.api.node.request_budget.account(call.client.caller(), Priority::Low);
-        Self { account, bytes: READ_BYTES, permit: None }
+/// Closes the WebSocket in the middle of a message. It discards the rest for a moment, because a client that is still
+/// writing would otherwise get a reset instead of the reason.
+async fn refuse(mut socket: WebSocket, client: &ClientState, refusal: &RpcError) -> Result<(), Error> {
+    if let Some(limit) = refusal.limit() {
+        limit_log::report(limit, "a WebSocket message", client.address);
     }
-
-    fn count(&mut self, message_bytes: usize) -> Result<(), Refusal> {
-        if message_bytes > self.bytes {
-            self.permit.replace(self.account.hold(message_bytes)?);
-            self.bytes = message_bytes;
-        }
+    let closed = async {
+        socket.close(Some(close_frame(&refusal.to_string()))).await?;
+        tokio::io::copy(&mut socket.get_mut().connection, &mut tokio::io::sink()).await?;
         Ok(())
-    }
+    };
+    tokio::time::timeout(CLOSE_TIMEOUT, closed).await.unwrap_or(Ok(()))
 }
 
 struct WebSocketCall {
@@ -180,7 +168,7 @@ impl WebSocketCall {
             .max_message_size(Some(bytes_max))
             .max_frame_size(Some(bytes_max))
             .max_write_buffer_size(WRITE_BUFFER_BYTES_MAX);
-        let incoming = CountedSocket::new(TokioIo::new(upgraded), &self.api.partials);
+        let incoming = CountedSocket::new(TokioIo::new(upgraded), &self.api.node, self.client.caller(), bytes_max);
         let socket = WebSocketStream::from_raw_socket(incoming, Role::Server, Some(config)).await;
         if let Err(error) = self.exchange(socket).await {
             // A client that disconnects is no fault of this process.
@@ -189,7 +177,6 @@ impl WebSocketCall {
     }
 
     async fn exchange(self, mut socket: WebSocket) -> Result<(), Error> {
-        let mut buffer = ReadBuffer::of(&self);
         let framing = if self.path.path().ends_with("/watch") { Framing::WholeLines } else { Framing::Streamed };
         let (texts, body) = mpsc::channel::<Result<Bytes, Infallible>>(1);
         let mut request = Request::new(Body::from_stream(ReceiverStream::new(body)));
@@ -199,7 +186,6 @@ impl WebSocketCall {
         let response = async move { super::respond(self.api, request).await.into_body().into_data_stream() };
         tokio::pin!(response);
         let partial = socket.get_ref().message();
-        let mut checks = tokio::time::interval(CHECK_INTERVAL);
         let (mut lines, mut waiting) = (None, None);
         loop {
             tokio::select! {
@@ -217,17 +203,10 @@ impl WebSocketCall {
                         socket.flush().await?;
                         frame.write(socket.get_mut(), &self.client).await
                     };
-                    tokio::pin!(sent);
-                    // A partial inbound message can time out while this send is blocked.
-                    loop {
-                        tokio::select! {
-                            sent = &mut sent => break sent?,
-                            _ = checks.tick() => {
-                                if partial.must_abort() {
-                                    return Ok(());
-                                }
-                            }
-                        }
+                    tokio::select! {
+                        sent = sent => sent?,
+                        // A partial inbound message can time out while this send is blocked.
+                        _ = partial.refused() => return Ok(()),
                     }
                 }
                 // Backpressure: nothing more is read until the call has taken the pending message.
@@ -237,6 +216,9 @@ impl WebSocketCall {
                     permit.ok().zip(text).into_iter().for_each(|(permit, text)| permit.send(text));
                 }
                 message = socket.next(), if waiting.is_none() => {
+                    if let Some(refusal) = partial.take_refusal() {
+                        return refuse(socket, &self.client, &refusal).await;
+                    }
                     match message.transpose()? {
                         None => return Ok(()),
                         Some(Message::Close(_)) => return close(socket, None).await,
@@ -247,16 +229,8 @@ impl WebSocketCall {
                         }
                         Some(Message::Frame(_)) => {}
                     }
-                    if let Some(text) = &waiting {
+                    if waiting.is_some() {
                         partial.complete();
-                        if let Err(refusal) = buffer.count(text.len()) {
-                            return close(socket, Some(close_frame(&errors::text(&refusal)))).await;
-                        }
-                    }
-                }
-                _ = checks.tick() => {
-                    if partial.must_abort() {
-                        return Ok(());
                     }
                 }
             }

@@ -8,17 +8,20 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::rpc::call::Call;
 use crate::service::authorization;
-use crate::service::request_budget::{COUNTED_BYTES_MIN, EncodedPermit, UNCOUNTED_ELEMENTS_MAX};
+use crate::service::request_budget::{Claim, UNCOUNTED_ELEMENTS_MAX};
 
 /// Counts a request against the budget until it is dropped.
 pub(super) struct RequestPermit {
-    _encoded: Option<EncodedPermit>,
+    _encoded: Option<Claim>,
     _decoded: Option<OwnedSemaphorePermit>,
 }
 
 /// Returns at once for a request without long lists, whose decoded form is no larger than its bytes.
-pub(super) async fn admit<Q: Name>(call: &Call, message: &[u8]) -> Result<RequestPermit, Refusal> {
-    let encoded = if message.len() < COUNTED_BYTES_MIN { None } else { Some(call.account().hold(message.len())?) };
+pub(super) async fn admit<Q: Name>(
+    call: &Call,
+    message: &[u8],
+    encoded: Option<Claim>,
+) -> Result<RequestPermit, Refusal> {
     // The most frequent requests have no lists at all.
     let is_short = matches!(call.method, Method::Range | Method::Put | Method::DeleteRange)
         || list_elements::<Q>(message, UNCOUNTED_ELEMENTS_MAX) <= UNCOUNTED_ELEMENTS_MAX;

@@ -20,6 +20,7 @@ use kuorum_state::refusal::Refusal;
 
 use super::Messages;
 use super::streams::{ResponseSteps, Step, decoded, refuse, respond};
+use crate::rpc::arrival::Received;
 use crate::rpc::call::{AbortFuture, Call};
 use crate::rpc::error::RpcError;
 use crate::rpc::recorder::CallRecorder;
@@ -122,8 +123,8 @@ impl ResponseSteps for KeepAliveSteps {
 
 impl KeepAliveSteps {
     /// Queues a message, and all that are buffered behind it.
-    fn read(&mut self, first: Result<Option<Bytes>, RpcError>, recorder: &CallRecorder) {
-        let mut message = first;
+    fn read(&mut self, first: Result<Option<Received>, RpcError>, recorder: &CallRecorder) {
+        let mut message = first.map(|received| received.map(|received| received.bytes));
         while let Ok(Some(bytes)) = message {
             match decoded::<LeaseKeepAliveRequest>(bytes, recorder) {
                 Ok(LeaseKeepAliveRequest { id }) => {

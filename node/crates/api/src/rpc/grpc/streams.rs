@@ -20,6 +20,7 @@ use tonic::Code;
 
 use super::intake::{self, RequestPermit};
 use super::{Messages, within};
+use crate::rpc::arrival::Received;
 use crate::rpc::call::{AbortFuture, Call};
 use crate::rpc::client::ClientState;
 use crate::rpc::error::RpcError;
@@ -82,7 +83,7 @@ async fn next<Q: Message + Name + Default>(
 ) -> Result<Option<Q>, RpcError> {
     let Some(message) = messages.next().await? else { return Ok(None) };
     // Copied, since a long-lived watch would otherwise keep the connection's buffers alive.
-    decoded(Bytes::copy_from_slice(&message), recorder).map(Some)
+    decoded(Bytes::copy_from_slice(&message.bytes), recorder).map(Some)
 }
 
 /// Counts and decodes a stream message.
@@ -97,8 +98,9 @@ async fn first<Q: Message + Name + Default>(
     messages: &mut Messages,
     recorder: &CallRecorder,
 ) -> Result<(Q, RequestPermit), RpcError> {
-    let message = messages.next().await?.ok_or(RpcError::NoMessage)?;
-    let permit = intake::admit::<Q>(call, &message).await.inspect_err(|_| recorder.received_undecoded(&message))?;
+    let Received { bytes: message, claim } = messages.next().await?.ok_or(RpcError::NoMessage)?;
+    let permit =
+        intake::admit::<Q>(call, &message, claim).await.inspect_err(|_| recorder.received_undecoded(&message))?;
     // Copied, as in `next`.
     Ok((decoded(Bytes::copy_from_slice(&message), recorder)?, permit))
 }

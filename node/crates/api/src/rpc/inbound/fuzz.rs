@@ -18,7 +18,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     [1, 30, 255].into_iter().flat_map(|step| [[&[step], &whole[..]].concat(), [&[step], &split[..]].concat()]).collect()
 }
 
-/// The size of the reads does not change the meaning of the stream. Only bytes of header blocks may change.
+/// The size of the reads does not change the meaning of the stream. Only header blocks and the type of an
+/// acknowledgement may change.
 pub fn check(input: &[u8]) -> bool {
     let Some((step, frames)) = input.split_first() else { return false };
     let sent = [PREFACE, frames].concat();
@@ -34,10 +35,10 @@ pub fn check(input: &[u8]) -> bool {
 }
 
 fn rewritten(sent: &[u8], step: usize) -> Vec<u8> {
-    let (mut frames, mut headers, mut out) = (FrameParser::Preface { seen: 0 }, HeaderBlock::Untouched, Vec::new());
+    let (mut frames, mut rewrites, mut out) = (FrameParser::Preface { seen: 0 }, Rewrites::new(), Vec::new());
     for chunk in sent.chunks(step) {
         let mut chunk = chunk.to_vec();
-        let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut headers);
+        let Coalesced { len, .. } = frames.coalesce(&mut chunk, &mut rewrites);
         assert!(len > 0, "a read of nothing would be the end");
         out.extend_from_slice(&chunk[..len]);
     }
@@ -57,6 +58,8 @@ fn meaning(mut bytes: &[u8]) -> (Vec<ParsedFrame>, bool) {
             Some((last, joined)) if head[3..5] == [DATA, 0] && last[..] == head[3..] => {
                 joined.extend_from_slice(payload)
             }
+            // An acknowledgement may be hidden.
+            _ if head[..4] == [0, 0, 0, IGNORED] => frames.push(([&[SETTINGS], &head[4..]].concat(), Vec::new())),
             _ => frames.push((head[3..].to_vec(), payload.to_vec())),
         }
         bytes = rest;

@@ -440,6 +440,14 @@ groups:
         annotations:
           summary: "Watchers of {{ $labels.instance }} lag: kuorum top lists their clients"
           runbook_url: node/docs/troubleshooting.md#watch-lag
+      - alert: KuorumConnectionsShort
+        expr: kuorum_problem{code="connections"} > 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} uses over 80% of its client connections: kuorum status names the address with the most"
+          runbook_url: node/docs/troubleshooting.md#connections
       - alert: KuorumCertificateExpires
         expr: kuorum_problem{code="certificate-ending"} > 1
         labels:

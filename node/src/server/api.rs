@@ -141,6 +141,7 @@ pub(super) fn node(
         loaded_plugins: handles.loaded_plugins.clone(),
         budget: handles.budget.clone(),
         request_budget: service::RequestBudget::beside(&handles.budget),
+        client_slots: std::sync::OnceLock::new(),
         pools: service::ThreadPools::start(cores)?,
         admission_pool: service::AdmissionPool::start(cores)?,
         large_writes: service::LargeWrites::new(),

@@ -4,12 +4,15 @@ use std::io::Write;
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
+use kuorum_tests::http1::Answer;
 use kuorum_tests::http2::Wire;
+use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::random::Random;
 use kuorum_tests::side::Side;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{hang, kv};
 
 const IDLE_CONNECTIONS: usize = 1_000;
 /// How long to wait for an answer to junk. No answer is fine too.
@@ -103,6 +106,31 @@ async fn a_thousand_idle_connections_are_held() {
     lives(&mut side, "idle connections were closed").await;
 }
 
+#[tokio::test]
+async fn leaked_connections_are_closed_for_new_ones_and_those_with_a_call_are_not() {
+    let mut member = Member::new(&Subject::kuorum(), &[]);
+    member.wrapper = ["prlimit", "--nofile=400:400"].map(Into::into).into();
+    let watcher = member.start_ready().await;
+    let mut watch = watcher.open_watch(kv::watch("watched", "")).await;
+    assert!(watch.message().await.unwrap().unwrap().created);
+    let mut websocket = Answer::websocket(member.client_port, "/v3/watch");
+    websocket.send(r#"{"create_request":{"key":"d2F0Y2hlZA=="}}"#);
+    websocket.receive().unwrap();
+
+    let mut leaked = Vec::new();
+    for _ in 0..400 {
+        let client = member.client();
+        hang::timeout(ANSWER_WITHIN, client.put("key", "value")).await.expect("a slot becomes free").unwrap();
+        leaked.push(client);
+    }
+    member.wait_for_log("all connection slots for clients are taken");
+    assert!(metric_sum(&member, "kuorum_client_connections_evicted_total") > 0.0);
+    // The first was evicted, and its library connects again.
+    leaked[0].put("watched", "value").await.unwrap();
+    assert_eq!(watch.message().await.unwrap().unwrap().events.len(), 1);
+    assert!(websocket.receive().unwrap().contains("events"));
+}
+
 /// Makes 200 connections with 200 calls each while the member is stopped. `end` ends each one. Returns once they are served.
 async fn burst<T>(side: &mut Side, end: impl Fn(TcpStream) -> T) {
     let mut wire = Wire::new("member");
@@ -118,7 +146,7 @@ async fn burst<T>(side: &mut Side, end: impl Fn(TcpStream) -> T) {
     }
     side.member.signal("CONT");
     // A new connection is behind the burst.
-    side.member.client().kv.put(kuorum_tests::kv::put("after", "")).await.unwrap();
+    side.member.client().kv.put(kv::put("after", "")).await.unwrap();
 }
 
 #[tokio::test]

@@ -30,8 +30,8 @@ use crate::plugin::simulate::ShortenedClock;
 use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
-const QUICK: &str = "quorum,hung-disks,history,watcher,backups,backup-ahead,forced-behind,shared-target,stale-watchers,\
-    restored-plugins,plaintext,closed-port,unreadable";
+const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
+    stale-watchers,restored-plugins,plaintext,closed-port,unreadable";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -41,6 +41,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("hung-disks", hung_disks().boxed_local()),
         ("history", history().boxed_local()),
         ("watcher", watcher().boxed_local()),
+        ("connections", leaked_connections().boxed_local()),
         ("backups", backups().boxed_local()),
         ("backup-ahead", backup_ahead(&[]).boxed_local()),
         ("forced-behind", backup_ahead(&["--force-new-cluster"]).boxed_local()),
@@ -369,6 +370,22 @@ async fn plugin() {
     assert!(!join_all((0..6).map(|_| commits(&site, 0))).await.contains(&true));
     let problem = site.sees(&["plugin"]).await;
     site.follows(&problem);
+    site.recovers().await;
+}
+
+async fn leaked_connections() {
+    let mut site = Site::of(Cluster::new(&Subject::kuorum(), 1, &[]));
+    site.cluster.members[0].wrapper.extend(["prlimit", "--nofile=400:400"].map(Into::into));
+    let mut site = site.start().await;
+    let mut leaked = Vec::new();
+    for _ in 0..200 {
+        let client = site.cluster.client(0);
+        client.put("key", "value").await.unwrap();
+        leaked.push(client);
+    }
+    let problem = site.sees(&["connections"]).await;
+    says(&problem, "restart the program at 127.0.0.1");
+    drop(leaked);
     site.recovers().await;
 }
 

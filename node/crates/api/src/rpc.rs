@@ -3,7 +3,7 @@
 //! - [`listen`] binds the listeners. The I/O workers ([`serve`]) are single-threaded runtimes, one per core.
 //! - [`pending_connections`] holds clients until the member serves them. Only a [`state_request`] is answered before
 //!   that.
-//! - [`connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered
+//! - [`crate::service::connection_slots`] limits connections, [`establish`] does the TLS handshake, and [`client`] counts buffered
 //!   bytes.
 //! - [`connection`] separates gRPC from HTTP endpoints ([`crate::http`]).
 //! - [`http2`] runs h2. [`inbound`] and [`authority`] rewrite its input, and [`outbound`] buffers its output.
@@ -24,7 +24,6 @@ mod authority;
 mod call;
 mod client;
 mod connection;
-mod connection_slots;
 mod console;
 mod context;
 mod error;

@@ -15,7 +15,8 @@
 //!   [`large_range`] reads one that is too large for memory at the client's pace. All three return [`encoded`]
 //!   responses.
 //! - [`activity`] samples the calls, for [`monitor`].
-//! - [`stream_slots`] limits the number of expensive streams, and [`request_budget`] the memory of requests.
+//! - [`connection_slots`] limits the number of connections, [`stream_slots`] that of expensive streams, and
+//!   [`request_budget`] the memory of requests.
 //! - [`peer_rpc`] carries the RPCs between members, and each service registers its handlers there. [`member_space`] and
 //!   [`plugin_health`] ask all members, and [`member_build`] one.
 //!   [`peer_calls`] lends the RPCs to [`kuorum_lifecycle`].
@@ -29,6 +30,7 @@ pub mod authorization;
 pub mod backup;
 pub(crate) mod caller;
 pub mod cluster;
+pub(crate) mod connection_slots;
 mod corrupt_reads;
 pub mod election;
 pub(crate) mod encoded;
@@ -66,7 +68,7 @@ mod wait_queue;
 pub mod watch;
 mod writes;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kuorum_base::budget::{Budget, BudgetUse};
@@ -128,6 +130,8 @@ pub struct Node {
     /// Bounds the memory of responses that clients have not read yet.
     pub budget: Budget,
     pub request_budget: RequestBudget,
+    /// Set when the API starts. The listeners, which own the slots, are older than the node.
+    pub client_slots: OnceLock<connection_slots::ConnectionSlots>,
     /// Thread pools for long reads, hashes and passwords.
     pub pools: ThreadPools,
     pub admission_pool: AdmissionPool,

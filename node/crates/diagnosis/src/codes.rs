@@ -68,6 +68,7 @@ problem_codes! {
     Quota = "quota", Warning;
     QuotaWarning = "quota-warning", Warning;
     WatchLag = "watch-lag", Warning;
+    Connections = "connections", Warning;
     CertificateExpiring = "certificate-ending", Warning;
     BackupFailed = "backup-failed", Warning;
     BackupLost = "backup-lost", Warning;

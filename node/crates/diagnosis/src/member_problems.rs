@@ -7,7 +7,7 @@ use kuorum_base::command::Command;
 use kuorum_lifecycle::peer_urls;
 use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::Severity::{Critical, Note, Warning};
-use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberReport, MemberStatus, Problem};
+use kuorum_proto::kuorum::v1::{ClientConnections, ClusterStatusResponse, MemberReport, MemberStatus, Problem};
 
 use crate::codes::{ProblemCode, problem};
 use crate::disk_problems::WAL_WAIT_MS_MAX;
@@ -22,6 +22,8 @@ use crate::{
 const LAG_MAX: u64 = 5_000;
 /// An API server waits this long for its watch.
 const WATCH_LAG_MS_MAX: u64 = 3_000;
+/// A leak has taken days to get here, so the rest leaves time to find it.
+const CONNECTIONS_PERCENT_MAX: u64 = 80;
 /// The time after a start within which members connect to each other.
 pub(crate) const CONNECT_MS_MAX: u64 = 10_000;
 
@@ -150,6 +152,7 @@ fn find_in_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
 
     problems.extend(find_nearly_full_quota(remedies, report));
     problems.extend(find_watch_lag(remedies, member, report));
+    problems.extend(report.connections.as_ref().and_then(find_connection_shortage));
     problems.extend(certificate_problems::find(&report.certificates, status.now_ms));
     problems.extend(plugin_problems::find(remedies, report));
     if let Some(backups) = &report.backups {
@@ -290,6 +293,29 @@ fn find_nearly_full_quota(remedies: &Remedies<'_>, report: &MemberReport) -> Opt
     let text = format!("has used {percent}% of its quota: {}", remedies.describe_store_usage(report));
     let advice = remedies.if_writes_commit(remedies.free_quota_advice().unwrap_or_default());
     Some(problem(Warning, ProblemCode::Quota, text, advice))
+}
+
+/// Returns a warning if the member has nearly as many client connections as it accepts.
+fn find_connection_shortage(connections: &ClientConnections) -> Option<Problem> {
+    let ClientConnections { open, limit, idle, top_address, top_address_open, is_limited_by_memory } = connections;
+    if open.saturating_mul(100) < limit.saturating_mul(CONNECTIONS_PERCENT_MAX) {
+        return None;
+    }
+
+    let effect = match (open >= limit, *idle > 0) {
+        (false, _) => "",
+        (true, true) => ", so each new one closes an idle one",
+        (true, false) => ", so new clients wait",
+    };
+    let text = format!(
+        "uses {open} of its {limit} client connections{effect}: {idle} are idle, and {top_address_open} come from \
+         {top_address}"
+    );
+    let resource = if *is_limited_by_memory { "more memory" } else { "a higher limit on open files" };
+    let advice = format!(
+        "restart the program at {top_address} if it leaks connections; otherwise restart the member with {resource}"
+    );
+    Some(problem(Warning, ProblemCode::Connections, text, advice))
 }
 
 /// Returns a warning if the member is slow to prepare watch events, or else if its slowest watcher is far behind.

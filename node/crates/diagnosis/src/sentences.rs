@@ -132,6 +132,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::Quota => ("has nearly reached its quota", "is no longer near its quota"),
         Code::QuotaWarning => ("has a warning from the quota plugin", "no longer has a warning from the quota plugin"),
         Code::WatchLag => ("has watchers that lag", "no longer reports watchers that lag"),
+        Code::Connections => ("is short of client connections", "is no longer short of client connections"),
         Code::CertificateExpiring => {
             ("has a certificate that expires soon", "no longer reports a certificate that expires soon")
         }

@@ -154,8 +154,8 @@ async fn gather_views(members: &ClusterEndpoints, urls: &[String]) -> Finish<Vie
 
     if !gathering.has_answer.get() {
         output::say(
-            "no answer yet: a member may be paused or cut off, or run an older build that has had no quorum since its \
-             start",
+            "no answer yet: a member may be paused, cut off or out of connection slots, or run an older build that has \
+             had no quorum since its start",
         );
     }
     racing.await

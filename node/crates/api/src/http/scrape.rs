@@ -119,6 +119,12 @@ fn sample(node: &Node) {
     limits.request_bytes.set(requests.bytes as f64);
     limits.request_bytes_max.set(requests.bytes_max as f64);
     limits.waiting_requests.set(requests.waiting as f64);
+    if let Some(slots) = node.client_slots.get() {
+        let connections = slots.usage();
+        limits.connections.set(connections.open as f64);
+        limits.connections_max.set(connections.limit as f64);
+        limits.evicted_connections.absolute(slots.evictions());
+    }
     metrics.watch_lag().seconds.set(node.watch.lag().as_secs_f64());
     metrics
         .watch_lag()

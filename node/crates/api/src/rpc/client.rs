@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use tokio::task::{AbortHandle, Id};
 use super::flow_control::FlowControl;
 use super::listener::ListenerRole;
 use crate::service::caller::Caller;
+use crate::service::connection_slots::{InUse, Occupancy};
 
 /// The HTTP/2 flow control window of a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
@@ -61,7 +62,6 @@ pub(crate) struct ClientState {
     /// Set by the TLS handshake or the first request.
     caller: OnceLock<Arc<Caller>>,
     pub(super) role: ListenerRole,
-    has_request: AtomicBool,
     /// Response bytes that the client has yet to read, and those that it has read.
     unread_bytes: AtomicUsize,
     read_bytes: AtomicUsize,
@@ -101,7 +101,6 @@ impl ClientState {
             address,
             caller: OnceLock::new(),
             role,
-            has_request: AtomicBool::new(false),
             unread_bytes: AtomicUsize::new(0),
             read_bytes: AtomicUsize::new(0),
             calls: AtomicUsize::new(0),
@@ -198,17 +197,6 @@ impl ClientState {
         self.caller.get_or_init(|| Arc::new(Caller::anonymous(self.address)))
     }
 
-    pub(super) fn record_request(&self) {
-        self.has_request.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the connection is safe from eviction when all slots are taken. Metrics and peer HTTP connections never
-    /// are.
-    pub(super) fn is_active(&self) -> bool {
-        let makes_calls = matches!(self.role, ListenerRole::Client | ListenerRole::Grpc | ListenerRole::ClientHttp);
-        makes_calls && self.has_request.load(Ordering::Relaxed)
-    }
-
     /// Counts bytes that are queued for the client.
     pub(super) fn count_queued(&self, bytes: usize) {
         self.unread_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -252,14 +240,21 @@ impl CallCounter {
 pub(super) struct OpenCall {
     calls: Arc<CallCounter>,
     client: Arc<ClientState>,
+    _in_use: Option<InUse>,
 }
 
 impl OpenCall {
     /// Opens a call. `None` if the global limit is reached and this client has used its share.
-    pub(super) fn begin(calls: &Arc<CallCounter>, client: &Arc<ClientState>) -> Option<Self> {
+    pub(super) fn begin(
+        calls: &Arc<CallCounter>,
+        client: &Arc<ClientState>,
+        occupancy: &Arc<Occupancy>,
+    ) -> Option<Self> {
         let of_client = client.calls.fetch_add(1, Ordering::Relaxed);
         let of_all = calls.open.fetch_add(1, Ordering::Relaxed);
-        let call = Self { calls: Arc::clone(calls), client: Arc::clone(client) };
+        // The few slots of metrics and peer HTTP connections can't be held with an open request.
+        let in_use = client.role.serves_clients().then(|| occupancy.begin_use());
+        let call = Self { calls: Arc::clone(calls), client: Arc::clone(client), _in_use: in_use };
         let of_client_max = if of_all < 2 * calls.max { CALLS_PER_CLIENT_MIN } else { 1 };
         (of_all < calls.max || of_client < of_client_max).then_some(call)
     }
@@ -347,7 +342,7 @@ mod tests {
         let [greedy, other] = [1, 2].map(|port| {
             Arc::new(ClientState::new(([127, 0, 0, 1], port).into(), ListenerRole::Client, Budget::new(1)))
         });
-        let begin = |client| OpenCall::begin(&calls, client);
+        let begin = |client| OpenCall::begin(&calls, client, &Arc::default());
         let mut open: Vec<_> = std::iter::from_fn(|| begin(&greedy)).collect();
         assert_eq!(open.len(), calls.max);
         assert!(begin(&other).is_some());

@@ -2,17 +2,17 @@
 //!
 //! A client can make this process hold only bounded memory. Until the first byte, a connection is only its socket. The
 //! HTTP/2 preface or the request head has a timeout, and waiting for it costs no CPU. HTTP/2 flow control bounds the
-//! bytes in flight. A connection without a request is evicted when all slots are taken ([`super::connection_slots`]).
+//! bytes in flight. An idle connection is evicted when all slots are taken ([`crate::service::connection_slots`]).
 //!
 //! Pings are not rate-limited. etcd disconnects clients that ping more often than every five seconds, which hits
 //! legitimate ones.
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::future::{poll_fn, ready};
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,6 @@ use tokio::time::Instant;
 use tower::Service as _;
 
 use super::client::{ClientState, OpenCall};
-use super::connection_slots::ConnectionSlot;
 use super::context::{ApiContext, becomes_true};
 use super::error::RpcError;
 use super::establish::{Established, HttpSocket, establish};
@@ -43,12 +42,13 @@ use super::reply::{self, OpenReply, ReplyBody, ResponseFuture};
 use super::request_body::{CountedBody, IncomingBody};
 use super::{console, gateway, grpc, http2, limit_log, recorder, state_request};
 use crate::http::{self, ForeignOrigin};
+use crate::service::connection_slots::ConnectionSlot;
 use crate::service::monitor::own_state;
 
 /// The buffer size of an HTTP/1.1 connection, which bounds the request head.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The timeout for an HTTP/1.1 request head and for idle time between requests, since hyper has one setting for both.
-/// The value is etcd's for the head. Connections without any request are evicted earlier when all slots are taken.
+/// The value is etcd's for the head. Idle connections are evicted earlier when all slots are taken.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// The content type of gRPC requests, which may have an encoding as a suffix.
 const GRPC: &[u8] = b"application/grpc";
@@ -93,17 +93,16 @@ impl Routers {
 pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<ClientState>, accepted: AcceptedSocket) {
     let AcceptedSocket { socket, endpoint, slot, .. } = accepted;
     let Ok(socket) = TcpStream::from_std(socket) else { return };
-    let mut idle = slot.idle();
     let established = tokio::select! {
         established = establish(socket, &endpoint, &client) => established,
-        () = &mut idle => return,
+        () = slot.evicted() => return,
         () = becomes_true(api.stopping.clone()) => return,
     };
     match established {
         None => {}
         Some(Established::Peer(socket)) => {
             // A peer connection gets its own thread: peers send continuously, and must not wait for clients.
-            drop(idle);
+            slot.keep();
             api.node.peers.transport.accept(socket, slot);
         }
         Some(Established::StateRequest(socket)) => {
@@ -111,30 +110,19 @@ pub(super) async fn serve(api: Arc<ApiContext>, routes: Routers, client: Arc<Cli
                 async { state_request::answer(socket, StatusCode::OK, own_state::confirmed(&api.node).await).await };
             tokio::select! {
                 () = Box::pin(answer) => {}
-                () = &mut idle => {}
+                () = slot.evicted() => {}
             }
         }
-        Some(Established::Http(socket, version)) => {
-            let evicted = poll_fn(|cx| {
-                if client.is_active() {
-                    idle.disarm();
-                }
-                Pin::new(&mut idle).poll(cx)
-            });
-            tokio::select! {
-                () = serve_http(&api, routes, socket, version, &client) => {}
-                () = evicted => {}
-            }
-        }
+        Some(Established::Http(socket, version)) => serve_http(&api, routes, (socket, version), &client, &slot).await,
     }
 }
 
 async fn serve_http(
     api: &Arc<ApiContext>,
     routes: Routers,
-    socket: HttpSocket,
-    version: Version,
+    (socket, version): (HttpSocket, Version),
     client: &Arc<ClientState>,
+    slot: &ConnectionSlot,
 ) {
     let is_secure = matches!(socket, HttpSocket::Secure(_));
     let routes = match client.role {
@@ -143,8 +131,7 @@ async fn serve_http(
         ListenerRole::Peer => routes.peer,
     };
     let begin = |request: Request<CountedBody>| {
-        client.record_request();
-        let open = OpenCall::begin(&api.calls, client);
+        let open = OpenCall::begin(&api.calls, client, &slot.occupancy);
         let response = match open {
             Some(_) => route(api, &routes, client, request, is_secure),
             None => Box::pin(ready(refuse(api, &request, client))),
@@ -153,9 +140,9 @@ async fn serve_http(
     };
     let closed = if version == Version::HTTP_2 {
         let counted = |body| CountedBody::new(IncomingBody::Http2(body), client, api);
-        Box::pin(http2::serve(api, socket, client, |request| begin(request.map(counted)))).await
+        Box::pin(http2::serve(api, socket, client, slot, |request| begin(request.map(counted)))).await
     } else {
-        Box::pin(serve_http1(api, socket, client, begin)).await
+        Box::pin(serve_http1(api, socket, client, slot, begin)).await
     };
     if let Err(error) = closed {
         // A disconnect or protocol error of the client is no fault of this process.
@@ -168,6 +155,7 @@ async fn serve_http1(
     api: &Arc<ApiContext>,
     socket: HttpSocket,
     client: &Arc<ClientState>,
+    slot: &ConnectionSlot,
     begin: impl Fn(Request<CountedBody>) -> (ResponseFuture, Option<OpenCall>),
 ) -> io::Result<()> {
     let upgraded = UpgradeTask::default();
@@ -182,13 +170,17 @@ async fn serve_http1(
     let closed = {
         let mut connection = pin!(builder.serve_connection(socket, service).with_upgrades());
         tokio::select! {
+            biased;
             closed = &mut connection => closed,
+            () = slot.evicted() => return Ok(()),
             () = becomes_true(api.stopping.clone()) => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
         }
     };
+    // A WebSocket is one open call.
+    slot.keep();
     tokio::select! {
         () = upgraded.run() => {}
         () = becomes_true(api.stopping.clone()) => {}

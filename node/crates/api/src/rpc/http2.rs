@@ -6,8 +6,9 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use bytes::Buf;
 use h2::server::{Builder, Connection, SendResponse};
@@ -23,6 +24,7 @@ use super::establish::HttpSocket;
 use super::flow_control::STREAM_WINDOW_BYTES;
 use super::outbound::BufferedSocket;
 use super::reply::{self, BodyChunk, ReplyBody, ResponseFuture};
+use crate::service::connection_slots::ConnectionSlot;
 
 /// The send buffer of a stream. When it is full, backpressure stops the response (grpc-go: defaultWriteQuota).
 const SEND_BUFFER_BYTES: usize = 64 << 10;
@@ -31,14 +33,18 @@ const HEADER_BYTES_MAX: u32 = 64 << 10;
 /// Streams that a client may reset before they are accepted. h2's default of 20 disconnects legitimate clients that
 /// cancel a burst of calls. Without a limit, a rapid reset attack could keep a core busy.
 const PENDING_RESETS_MAX: usize = 1024;
+/// How long an evicted connection waits for its client to take the GOAWAY frame.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Socket = BufferedSocket<HttpSocket>;
 
-/// Serves requests until either side closes the connection, or the node stops. `begin` starts a call.
+/// Serves requests until either side closes the connection, the node stops, or the slot is needed. `begin`
+/// starts a call.
 pub(super) async fn serve(
     api: &ApiContext,
     socket: HttpSocket,
     client: &Arc<ClientState>,
+    slot: &ConnectionSlot,
     begin: impl Fn(Request<RecvStream>) -> (ResponseFuture, Option<OpenCall>),
 ) -> io::Result<()> {
     let socket = BufferedSocket::new(socket, client);
@@ -48,12 +54,26 @@ pub(super) async fn serve(
         let mut connection = tokio::select! {
             connection = builder(&api.options).handshake(socket.share()) => connection?,
             () = &mut stopping => return Ok(()),
+            () = slot.evicted() => return Ok(()),
+        };
+        slot.occupancy.mark_http2();
+        let first_call = Once::new();
+        let begin = |request| {
+            first_call.call_once(|| socket.defer_flushes());
+            begin(request)
         };
         let pings = connection.ping_pong().expect("nobody else takes it");
         tokio::select! {
             biased;
             closed = accept_all(&mut connection, &begin) => return closed,
             () = until_silent(&api.options, &socket, pings) => return Ok(()),
+            () = slot.evicted() => {
+                // GOAWAY names the last call that was served. So the client repeats one that is on its way, on a new
+                // connection, and its caller notices nothing.
+                connection.abrupt_shutdown(Reason::NO_ERROR);
+                let closed = poll_fn(|cx| connection.poll_closed(cx));
+                return tokio::time::timeout(GOAWAY_TIMEOUT, closed).await.unwrap_or(Ok(()));
+            }
             () = stopping => connection.graceful_shutdown(),
         }
         accept_all(&mut connection, &begin).await

@@ -25,13 +25,13 @@ use tokio::time::MissedTickBehavior;
 
 use super::client::{CHECK_INTERVAL, CallCounter, ClientState, WorkerConnections};
 use super::connection::AcceptedSocket;
-use super::connection_slots::ConnectionSlots;
 use super::context::{ApiContext, RpcOptions, becomes_true};
 use super::listen::BoundListeners;
 use super::listener::{ListenEndpoint, Listener, ListenerRole};
 use super::pending_connections::{PendingConnections, next_socket};
 use super::{connection, gateway};
 use crate::audit::AuditLog;
+use crate::service::connection_slots::ConnectionSlots;
 use crate::service::{self, Node};
 
 /// Accepted sockets that may be queued for one I/O worker. Beyond that the acceptor waits.
@@ -137,11 +137,12 @@ impl ClientOpener {
         let (client, server) = UnixStream::pair()?;
         client.set_nonblocking(true)?;
         server.set_nonblocking(true)?;
+        let address = SocketAddr::from(([0, 0, 0, 0], 0));
         let accepted = AcceptedSocket {
             socket: OwnedFd::from(server).into(),
-            address: SocketAddr::from(([0, 0, 0, 0], 0)),
+            address,
             endpoint: ListenEndpoint { role: ListenerRole::Grpc, allows_plain: true, credentials: None },
-            slot: ConnectionSlots::new(1).take().await,
+            slot: ConnectionSlots::new(1).take(address.ip()).await,
         };
         // If the worker has stopped, the first call fails.
         self.worker.send(accepted).await.ok();

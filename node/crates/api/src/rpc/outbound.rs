@@ -39,6 +39,7 @@ struct Buffered<S> {
     is_between_frames: bool,
     /// Whether a read was put off, because too many of those frames were unsent.
     is_read_paused: bool,
+    defers_flushes: bool,
 }
 
 impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
@@ -53,12 +54,18 @@ impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
             read_at: Instant::now(),
             is_between_frames: false,
             is_read_paused: false,
+            defers_flushes: false,
         };
         Self(Arc::new(Mutex::new(buffered)))
     }
 
     pub(super) fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
+    }
+
+    /// Must be called at the first call.
+    pub(super) fn defer_flushes(&self) {
+        self.0.lock().defers_flushes = true;
     }
 
     /// When the client last sent anything.
@@ -180,7 +187,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         buffered.is_between_frames = true;
         buffered.add_flow_frames();
         // The handshake is sent at once. If the client has left meanwhile, that fails before any of its calls starts.
-        if buffered.client.is_active() { Poll::Ready(Ok(())) } else { buffered.poll_drain(cx) }
+        if buffered.defers_flushes { Poll::Ready(Ok(())) } else { buffered.poll_drain(cx) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

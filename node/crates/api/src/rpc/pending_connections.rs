@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use hyper::StatusCode;
 use kuorum_base::budget::Budget;
-use kuorum_base::files::FileLimits;
 use kuorum_base::warn;
 use kuorum_member::member_state::{MemberState, Phase, SharedMemberState};
 use tokio::net::TcpStream;
@@ -22,13 +21,13 @@ use tokio::sync::watch;
 
 use super::client::ClientState;
 use super::connection::AcceptedSocket;
-use super::connection_slots::ConnectionSlots;
 use super::context::becomes_true;
 use super::establish::{Established, establish};
 use super::listener::{ListenEndpoint, Listener};
 use super::peek::peek_until_closed;
 use super::state_request;
 use crate::service::Node;
+use crate::service::connection_slots::ConnectionSlots;
 use crate::service::monitor::own_state;
 
 /// Pause after a failed accept, which nearly always means that file descriptors have run out.
@@ -59,7 +58,7 @@ impl PendingConnections {
     ) -> io::Result<Self> {
         let listeners =
             Vec::from_iter(listeners.iter().filter(|(_, endpoint)| endpoint.role.serves_clients()).cloned());
-        let (slots, node) = (ConnectionSlots::new(FileLimits::of_this_process().clients), Arc::default());
+        let (slots, node) = (ConnectionSlots::for_clients(), Arc::default());
         let (closing, is_closing) = watch::channel(false);
         let reception = Reception { published: state.clone(), node: Arc::clone(&node), closing: is_closing };
         let (runtime, own_slots) = (Arc::clone(runtime), slots.clone());
@@ -80,6 +79,7 @@ impl PendingConnections {
     /// Reports the current figures of this node from now on.
     pub(super) fn follow(&self, node: &Arc<Node>) {
         self.node.get_or_init(|| Arc::clone(node));
+        node.client_slots.get_or_init(|| self.slots.clone());
     }
 
     /// Stops accepting, and returns the held connections.
@@ -100,7 +100,7 @@ impl Drop for PendingConnections {
 impl Reception {
     /// Returns the connection when the pending connections are released, unless it has ended before.
     async fn hold(&self, AcceptedSocket { socket, address, endpoint, slot }: AcceptedSocket) -> Option<AcceptedSocket> {
-        let (socket, mut evicted) = (TcpStream::from_std(socket).ok()?, slot.idle());
+        let socket = TcpStream::from_std(socket).ok()?;
         let asks_for_state = async {
             let asks = state_request::is_next(&socket).await;
             if !asks {
@@ -111,7 +111,7 @@ impl Reception {
         let asks_for_state = tokio::select! {
             biased;
             () = becomes_true(self.closing.clone()) => None,
-            () = &mut evicted => return None,
+            () = slot.evicted() => return None,
             asks = asks_for_state => Some(asks),
         };
         match asks_for_state {
@@ -123,7 +123,7 @@ impl Reception {
         tokio::select! {
             () = Box::pin(self.answer(socket, &endpoint, &client)) => None,
             () = becomes_true(self.closing.clone()) => None,
-            () = &mut evicted => None,
+            () = slot.evicted() => None,
         }
     }
 
@@ -149,7 +149,8 @@ pub(super) async fn next_socket(
     loop {
         match listener.accept().await {
             Ok((socket, address)) => {
-                return AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot: slots.take().await };
+                let slot = slots.take(address.ip()).await;
+                return AcceptedSocket { socket, address, endpoint: endpoint.clone(), slot };
             }
             Err(error) => {
                 warn!("a connection could not be accepted", error = error.to_string());

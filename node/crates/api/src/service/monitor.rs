@@ -45,6 +45,7 @@ pub use self::health::{Monitor, ProbeResult};
 use super::activity::top::{self, Viewer};
 use super::backup::millis;
 use super::caller::Caller;
+use super::connection_slots::ConnectionSlots;
 use super::peer_rpc::{PeerHandlers, PeerMethod, call_member};
 use super::thread_pool::JobOwner;
 use super::{Node, Result, authorization, backup, keys, member_build};
@@ -402,7 +403,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         history_held_for: super::plugin::history_held_for(node),
         replaced_policies: history_hold::holders(&node.job_context()),
         compaction_override: node.loaded_plugins.overrides().recent(unix_ms()),
-        connections: None,
+        connections: node.client_slots.get().map(ConnectionSlots::usage),
         watch_lag_ms: millis(node.watch.lag()),
         slowest_watcher: node.watch.lagging().into_iter().next(),
         is_stopping: node.own.lifecycle.condition.is_stopping(),

@@ -1,8 +1,9 @@
 //! Calls admission plugins for write requests.
 //!
-//! Instances are pooled and reused. A call on a warm instance takes a microsecond, and a new instance takes ten to
+//! Instances are pooled and reused. A call on a warm instance takes a microsecond, and a new instance takes about
 //! fifty. The pool is an array of slots, each with a lock that calls only try. Each thread starts its search at its own
-//! slot, so I/O workers do not contend.
+//! slot, so I/O workers do not contend. Most plugins use far less memory than their limit. So even a small machine
+//! keeps one such instance for each I/O worker.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -29,8 +30,8 @@ use crate::host_calls::backup_status::BackupStatus;
 
 /// Warm instances per plugin. A node has one I/O worker per core, and each makes one call at a time.
 const WARM_MAX: usize = 16;
-/// The limit on the memory of one plugin's warm instances, assuming that each uses its whole limit. On small machines
-/// the limit is 1/[`WARM_DIVISOR`] of their memory.
+/// The limit on the memory of one plugin's large warm instances, assuming that each uses its whole limit. Its small
+/// instances have the same limit again. On small machines the limit is 1/[`WARM_DIVISOR`] of their memory.
 const WARM_BYTES_MAX: u64 = 1 << 30;
 const WARM_DIVISOR: u64 = 16;
 
@@ -173,35 +174,48 @@ pub(super) struct WarmInstance {
 }
 
 /// The warm instances of one plugin.
-pub(super) struct InstancePool(Box<[Mutex<Option<WarmInstance>>]>);
+pub(super) struct InstancePool {
+    slots: [Mutex<Option<WarmInstance>>; WARM_MAX],
+    /// How many of the first slots take an instance of any size. The others take only a small one.
+    large_slots: usize,
+    small_bytes_max: usize,
+}
 
 impl InstancePool {
     /// Makes a pool for instances of up to `bytes` each.
     pub(super) fn new(bytes: u64) -> Self {
-        let bytes_max = WARM_BYTES_MAX.min(memory_bytes() / WARM_DIVISOR);
-        let slots = usize::try_from(bytes_max / bytes.max(1)).unwrap_or(WARM_MAX).clamp(1, WARM_MAX);
-        Self((0..slots).map(|_| Mutex::default()).collect())
+        Self::within(WARM_BYTES_MAX.min(memory_bytes() / WARM_DIVISOR), bytes)
+    }
+
+    /// Makes a pool whose large instances take at most `bytes_max` together, and so do its small ones. It always has a
+    /// slot for one instance.
+    pub(super) fn within(bytes_max: u64, instance_bytes_max: u64) -> Self {
+        let large_slots = usize::try_from(bytes_max / instance_bytes_max.max(1)).unwrap_or(WARM_MAX).clamp(1, WARM_MAX);
+        let small_bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX) / WARM_MAX;
+        Self { slots: Default::default(), large_slots, small_bytes_max }
     }
 
     fn clear(&self) {
-        for slot in &self.0 {
+        for slot in &self.slots {
             let idle = slot.lock().take();
             drop(idle);
         }
     }
 
     pub(super) fn take(&self) -> Option<WarmInstance> {
-        self.slots().find_map(|slot| slot.try_lock().and_then(|mut slot| slot.take()))
+        self.first_slots(WARM_MAX).find_map(|slot| slot.try_lock().and_then(|mut slot| slot.take()))
     }
 
-    /// Returns an instance to the pool. Drops it if all slots are taken, or if memory is scarce and the pool has
-    /// another.
+    /// Returns an instance to the pool. Drops it if all slots for its size are taken, or if memory is scarce and the
+    /// pool has another.
     fn put(&self, warm: WarmInstance) {
         let is_free = |slot: &Mutex<Option<WarmInstance>>| slot.try_lock().is_some_and(|slot| slot.is_none());
-        if warm.store.data().limiter.is_memory_scarce() && !self.0.iter().all(is_free) {
+        let limiter = &warm.store.data().limiter;
+        if limiter.is_memory_scarce() && !self.slots.iter().all(is_free) {
             return;
         }
-        for slot in self.slots() {
+        let usable_slots = if limiter.memory_bytes() <= self.small_bytes_max { WARM_MAX } else { self.large_slots };
+        for slot in self.first_slots(usable_slots) {
             if let Some(mut slot) = slot.try_lock()
                 && slot.is_none()
             {
@@ -211,13 +225,13 @@ impl InstancePool {
         }
     }
 
-    /// Returns all slots, beginning with that of the calling thread.
-    fn slots(&self) -> impl Iterator<Item = &Mutex<Option<WarmInstance>>> {
+    /// Returns the first `count` slots, beginning with that of the calling thread.
+    fn first_slots(&self, count: usize) -> impl Iterator<Item = &Mutex<Option<WarmInstance>>> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
             static THREAD_SLOT: usize = THREADS.fetch_add(1, Ordering::Relaxed);
         }
-        let (before, from) = self.0.split_at(THREAD_SLOT.with(|slot| *slot) % self.0.len());
+        let (before, from) = self.slots[..count].split_at(THREAD_SLOT.with(|slot| *slot) % count);
         from.iter().chain(before)
     }
 

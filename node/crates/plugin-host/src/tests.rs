@@ -339,6 +339,21 @@ fn spare_instances_leave_memory_to_others() {
     assert_eq!(std::iter::from_fn(|| prepared.0.pool.take()).count(), 2);
 }
 
+#[test]
+fn a_small_machine_keeps_many_small_instances_warm_but_few_large_ones() {
+    let test = TestHost::new();
+    let prepared = test.prepare(&TestPlugin::new("sizes")).unwrap();
+    let template = &prepared.0.template;
+    // Each instance has a page of 64 KiB, and its limit exceeds the memory of the pool.
+    for (pool_bytes, kept) in [(1 << 20, 16), (512 << 10, 1)] {
+        let pool = InstancePool::within(pool_bytes, template.plugin.limits.memory_bytes);
+        for _ in 0..20 {
+            pool.add(template, template.start(SETUP).unwrap()).unwrap();
+        }
+        assert_eq!(std::iter::from_fn(|| pool.take()).count(), kept);
+    }
+}
+
 /// Prints the cost of a call. It asserts no bound, because unit tests are not optimized.
 #[test]
 fn a_warm_instance_is_reused() {

@@ -24,8 +24,6 @@ PARTS = ["tokio", "boon", "quickjs", "wasi-libc", "jemalloc", "rust-std", "preac
 # namespace has its own since Linux 6.7. The data directories have the same relative paths in the root and outside.
 MEMBER = r"""#!/bin/sh
 [ "$1" = "--name=$ARM64_MEMBER" ] || exec unshare --map-root-user --pid --fork --root=. --mount-proc /bin/kuorum "$@"
-# qemu 7 takes memory for each reserved page, and the pooling allocator reserves 8 TiB. Within 64 GiB the member does without it.
-ulimit -v 67108864
 exec unshare --map-root-user --mount sh -ec '
   mount -t binfmt_misc none proc
   printf %s ":arm64:M:18:\xb7\x00::$PWD/qemu:" >proc/register

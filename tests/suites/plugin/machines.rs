@@ -83,6 +83,19 @@ async fn a_plugin_compiles_on_many_cores() {
     }
 }
 
+/// With `vm.overcommit_memory=2`, the kernel charges all private writable mappings. `VmData` is their sum.
+#[tokio::test]
+#[ignore = "slow"]
+async fn plugins_commit_little_memory_on_many_cores() {
+    let member = start_on(256, LARGE_MIB).await;
+    let before = member.status_bytes("VmData:");
+    for component in ["builtin:admission-guard", "builtin:quota-forecast"] {
+        load(&member, component);
+    }
+    let after = member.status_bytes("VmData:");
+    assert!(after < 1 << 30 && after < before + (128 << 20), "{before} bytes without plugins, {after} with them");
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn plugins_of_each_kind_load_on_machines_of_each_size() {

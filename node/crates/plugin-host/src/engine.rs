@@ -2,6 +2,10 @@
 //!
 //! A process has one engine, with fuel metering and epoch interruption: compiled code checks both at every loop and
 //! call.
+//!
+//! Instances are allocated on demand, so a plugin commits only the memory that its instances have. wasmtime's pooling
+//! allocator would map all its table slots writable at the start. With `vm.overcommit_memory=2` the kernel charges
+//! those gigabytes against its commit limit, whether they are used or not.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -20,9 +24,7 @@ use super::ticker::EpochTicker;
 /// How much of the caller's stack a plugin may use. All of the node's threads have far more.
 const STACK_BYTES: usize = 512 * 1024;
 
-/// The size of the pooling allocator. 32 plugins with three revisions each and 16 warm instances per revision make
-/// 1,536. The rest is for calls in flight. An unused slot costs address space, but no memory.
-const INSTANCES_MAX: u32 = 2_048;
+/// The limit on wasmtime's own state of an instance, such as its globals. The memory limit does not count that state.
 const INSTANCE_BYTES_MAX: usize = 4 << 20;
 
 /// An endless loop under the name "run", for the self-test: `(module (func (export "run") (loop (br 0))))`.
@@ -43,9 +45,8 @@ pub(super) struct WasmRuntime {
 
 impl WasmRuntime {
     pub(super) fn start() -> wasmtime::Result<Self> {
-        // The pooling allocator reserves address space up front, which an operator may have limited. The on-demand
-        // allocator is the fallback. It is slower, but works the same.
-        let engine = runner(pooled_configuration()).or_else(|_| runner(configuration()))?;
+        // This engine compiles only the self-test, which must not start a thread for each core.
+        let engine = Engine::new(configuration().parallel_compilation(false))?;
         let ticker = Arc::new(EpochTicker::default());
         let thread = std::thread::Builder::new().name("plugin-clock".into()).spawn({
             let (ticker, engine) = (Arc::clone(&ticker), engine.clone());
@@ -108,15 +109,24 @@ impl Drop for WasmRuntime {
     }
 }
 
-/// Returns the engine that runs plugins. It compiles only the self-test, which must not start a thread for each core.
-fn runner(mut config: Config) -> wasmtime::Result<Engine> {
-    Engine::new(config.parallel_compilation(false))
-}
-
-/// Returns the engine of the compiler process. It has no pooling allocator, since it instantiates nothing and its
-/// address space is limited.
+/// Returns the engine of the compiler process. It refuses a component whose instances would exceed the limits.
+///
+/// wasmtime makes that check only for a pooling allocator. The compiler instantiates nothing, so its pool has no slot
+/// for a memory, and only as many slots for tables as the check demands.
 pub(super) fn compiler() -> wasmtime::Result<Engine> {
-    Engine::new(&configuration())
+    let mut pool = PoolingAllocationConfig::new();
+    pool.total_memories(0)
+        .total_tables(TABLES_MAX)
+        .max_core_instances_per_component(CORE_INSTANCES_MAX)
+        .max_memories_per_component(MEMORIES_MAX)
+        .max_tables_per_component(TABLES_MAX)
+        .max_tables_per_module(TABLES_MAX)
+        .max_memories_per_module(MEMORIES_MAX)
+        .max_component_instance_size(INSTANCE_BYTES_MAX)
+        .max_core_instance_size(INSTANCE_BYTES_MAX)
+        .max_memory_size(usize::try_from(MEMORY_BYTES_MAX).expect("an address has 64 bits"))
+        .table_elements(TABLE_ELEMENTS_MAX);
+    Engine::new(configuration().allocation_strategy(InstanceAllocationStrategy::Pooling(pool)))
 }
 
 /// Returns a hash of everything that compiled code and engine must agree on, such as the wasmtime version and CPU
@@ -153,26 +163,6 @@ fn configuration() -> Config {
     config
 }
 
-fn pooled_configuration() -> Config {
-    let mut config = configuration();
-    let mut pool = PoolingAllocationConfig::new();
-    pool.total_component_instances(INSTANCES_MAX)
-        .total_core_instances(8 * INSTANCES_MAX)
-        .total_memories(INSTANCES_MAX)
-        .total_tables(2 * INSTANCES_MAX)
-        .max_core_instances_per_component(CORE_INSTANCES_MAX)
-        .max_memories_per_component(MEMORIES_MAX)
-        .max_tables_per_component(TABLES_MAX)
-        .max_tables_per_module(TABLES_MAX)
-        .max_memories_per_module(MEMORIES_MAX)
-        .max_component_instance_size(INSTANCE_BYTES_MAX)
-        .max_core_instance_size(INSTANCE_BYTES_MAX)
-        .max_memory_size(usize::try_from(MEMORY_BYTES_MAX).expect("an address has 64 bits"))
-        .table_elements(TABLE_ELEMENTS_MAX);
-    config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
-    config
-}
-
 #[expect(clippy::disallowed_methods, reason = "the clock seam of plugins: how long a call took, and nothing else")]
 #[inline]
 pub(super) fn now() -> Instant {
@@ -201,8 +191,17 @@ mod tests {
     }
 
     #[test]
-    fn there_is_address_space_for_the_pool() {
-        assert!(Engine::new(&pooled_configuration()).is_ok());
+    fn the_compiler_refuses_a_component_whose_instances_have_too_much_state() {
+        let compile = |instances: usize| {
+            // A global takes 16 bytes in each instance.
+            let globals = "(global (mut i32) (i32.const 0))".repeat(INSTANCE_BYTES_MAX / 16 / 32);
+            let instances = "(core instance (instantiate $module))".repeat(instances);
+            let bytes = wat::parse_str(format!("(component (core module $module {globals}) {instances})")).unwrap();
+            wasmtime::component::Component::new(&compiler().unwrap(), bytes).map(drop)
+        };
+        compile(30).unwrap();
+        let error = compile(34).unwrap_err();
+        assert!(format!("{error:?}").contains(&INSTANCE_BYTES_MAX.to_string()), "{error:?}");
     }
 
     #[test]

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 
 const HIDDEN: &str = "***";
+/// How Kuorum's own advice writes the user of a URL. It is no secret.
+const USER_PLACEHOLDER: &str = "USER:PASSWORD";
 /// A query with one of these is hidden too. It is not refused, since it may be harmless.
 const SUSPECT_TEXTS: [&str; 4] = ["@", "%40", "Signature=", "signature="];
 /// Bounds the work for one word, which a client may have chosen.
@@ -64,6 +66,7 @@ fn push_location(safe: &mut String, mut location: &str) {
     // The name of an abstract Unix socket begins with an `@`. A password may have one too.
     if let (Some(start), Some(end)) = (user_start, location.rfind('@'))
         && start < end
+        && location[start..end].trim_start_matches('[') != USER_PLACEHOLDER
     {
         safe.extend([&location[..start], HIDDEN]);
         location = &location[end..];
@@ -120,6 +123,7 @@ mod tests {
     fn keys_digests_and_plain_urls_stay() {
         for text in [
             "did you mean é?",
+            "proxy must be http://[USER:PASSWORD@]HOST:PORT or https://USER:PASSWORD@HOST",
             "--prefix user:ann@example.com /db/postgres://me:pw@host:1",
             "oci://registry:5000/a:v1@sha256:0f registry/a:v1@sha256:0f",
             "unix://@socket webdav://dav:8443/me@example s3://bucket?region=a&endpoint=http://host:9",

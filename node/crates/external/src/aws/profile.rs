@@ -106,8 +106,7 @@ impl Profile {
     /// Returns a setting. An empty one counts as missing. Quotes around a value are dropped.
     pub(super) fn get(&self, setting: &str) -> Option<String> {
         let value = self.settings.get(setting)?;
-        let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
-        let value = unquoted.unwrap_or(value);
+        let value = unquoted(value).unwrap_or(value);
         (!value.is_empty()).then(|| value.to_owned())
     }
 
@@ -191,27 +190,57 @@ fn read(path: &Path) -> Result<String, ConfigError> {
         return Ok(String::new());
     }
     let text = files::named::read_text(path).map_err(|error| in_file(path, ConfigError::Io(error)))?;
-    Ok(unindent(&text))
+    Ok(normalize(&text))
 }
 
-/// Removes the indentation of settings. The AWS CLI accepts indented settings, and reqsign does not. Only a deeper line
-/// continues a setting.
-fn unindent(text: &str) -> String {
-    let mut unindented = String::new();
+/// Rewrites the forms that botocore, and so the AWS CLI, accepts and reqsign does not. Line numbers stay as they are.
+///
+/// Settings may be indented. Only a deeper line continues a setting.
+fn normalize(text: &str) -> String {
+    let mut normalized = String::new();
     let mut setting_depth = None;
     for line in text.lines() {
         let content = line.trim_start();
         let depth = line.len() - content.len();
         let is_comment = content.is_empty() || content.starts_with(['#', ';']);
         if is_comment || setting_depth.is_some_and(|outer| depth > outer) {
-            unindented += line;
+            normalized += line;
+        } else if content.starts_with('[') {
+            normalized += &normalize_header(content);
+            setting_depth = None;
         } else {
-            unindented += content;
-            setting_depth = (!content.starts_with('[')).then_some(depth);
+            normalized += &normalize_setting(content);
+            setting_depth = Some(depth);
         }
-        unindented.push('\n');
+        normalized.push('\n');
     }
-    unindented
+    normalized
+}
+
+/// The name of a profile may be quoted as for a shell, and any text may follow the closing bracket.
+fn normalize_header(line: &str) -> String {
+    let Some((header, _)) = line.split_once(']') else { return line.to_owned() };
+    let Some(name) = header.strip_prefix("[profile").filter(|name| name.starts_with([' ', '\t'])) else {
+        return format!("{header}]");
+    };
+    let name = name.trim();
+    match unquoted(name) {
+        Some(name) => format!("[profile {name}]"),
+        None => format!("[profile {}]", name.replace("\\ ", " ")),
+    }
+}
+
+/// The name of a setting ends at the first `=` or `:`.
+fn normalize_setting(line: &str) -> String {
+    match line.split_once(['=', ':']) {
+        Some((name, value)) => format!("{name}={value}"),
+        None => line.to_owned(),
+    }
+}
+
+/// Returns the text between a pair of quotes, or `None` if it has none around it.
+fn unquoted(text: &str) -> Option<&str> {
+    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
 }
 
 fn in_file(path: &Path, error: ConfigError) -> ConfigError {

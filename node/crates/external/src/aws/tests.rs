@@ -90,6 +90,23 @@ fn a_profile_is_read_however_it_was_saved_and_its_key_rotates() {
 }
 
 #[test]
+fn a_config_file_may_have_the_forms_that_botocore_takes() {
+    let with_colons = "aws_access_key_id: OF_FILE\naws_secret_access_key :s3cret=:\n";
+    for (name, header, settings) in [
+        ("ops", r#"[profile "ops"]"#, KEY),
+        ("my ops", "[profile  'my ops' ]", KEY),
+        ("my ops", r"[profile my\ ops]", KEY),
+        ("default", r#"[profile "default"]"#, KEY),
+        ("ops", "[profile ops] for backups", KEY),
+        ("ops", "[profile ops]", with_colons),
+    ] {
+        let home = home_with(&format!("{header}\n{settings}"), "");
+        let (_, keys) = found(&home, &[("AWS_PROFILE", name)]).unwrap_or_else(|error| panic!("{header}: {error}"));
+        assert_eq!(id(&keys), "OF_FILE", "{header}");
+    }
+}
+
+#[test]
 fn a_profile_that_can_not_be_used_is_an_error() {
     for (settings, words) in [
         ("aws_secret_access_key = s3cret", "has only one of"),

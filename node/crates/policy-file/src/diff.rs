@@ -7,6 +7,7 @@ use kuorum_client::{output, units};
 use kuorum_proto::kuorum::v1::{Plugin, PluginLimits, PluginLoad, PluginMode, PluginRevision, QuotaSize};
 use serde_json::{Map, Value, json};
 
+use super::guard_rules;
 use super::plan::{self, Plan, PluginPlan, Unnamed};
 
 /// A field whose value changes. `None` means that it is absent.
@@ -42,7 +43,8 @@ pub fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
 }
 
 /// Returns the differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so
-/// that is all but a new grant or limit. Even a new rule may be an exception.
+/// that is all but a new grant or limit. Even a new rule may be an exception. Of the built-in guard's configuration,
+/// the fields that are provably no weaker are left out.
 pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
     let describe = |FieldChange { field, before, after }| match (before, after) {
         _ if field == "signature" => None,
@@ -51,7 +53,12 @@ pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<S
         (Some(_), Some(_)) => Some(format!("{field} changes")),
         (Some(_), None) => Some(format!("{field} is removed")),
     };
-    between(before, after).into_iter().filter_map(describe).collect()
+    let not_weakened = guard_rules::fields_not_weakened(before, after);
+    let may_weaken = |change: &FieldChange| {
+        let top_field = change.field.strip_prefix("config.").and_then(|path| path.split(['.', '[']).next());
+        top_field.is_none_or(|field| !not_weakened.contains(&field))
+    };
+    between(before, after).into_iter().filter(may_weaken).filter_map(describe).collect()
 }
 
 struct PluginDiff<'a> {

@@ -14,6 +14,7 @@ pub mod content;
 pub mod diff;
 pub mod effects;
 mod file;
+mod guard_rules;
 pub mod initial;
 pub mod loading;
 pub mod plan;

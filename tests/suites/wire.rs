@@ -12,6 +12,7 @@ mod encodings;
 mod http_endpoints;
 mod invalid_requests;
 mod json_gateway;
+mod large_responses;
 mod lock_queues;
 mod older_clients;
 mod random_requests;

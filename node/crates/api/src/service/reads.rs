@@ -20,13 +20,14 @@ use super::{Node, Result, refusal_of};
 
 /// The limits of a read on an I/O worker: half a millisecond, twenty times the cost of moving to a pool.
 pub(super) const INLINE_LIMITS: ReadBudget =
-    ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, result_bytes: usize::MAX };
+    ReadBudget { keys: 1_000, bytes: 512 << 10, allows_scans: false, ..ReadBudget::UNBOUNDED };
 /// The limits of a read in the medium pool: about twenty milliseconds.
-pub(super) const MEDIUM_LIMITS: ReadBudget =
-    ReadBudget { keys: 65_536, bytes: 8 << 20, allows_scans: true, result_bytes: usize::MAX };
+pub(super) const MEDIUM_LIMITS: ReadBudget = ReadBudget { keys: 65_536, bytes: 8 << 20, ..ReadBudget::UNBOUNDED };
 /// The initial result limit of a long read. A read that exceeds it restarts with [`GROWTH`] times as much.
 const RESULT_BYTES_FIRST: usize = 64 << 20;
 const GROWTH: usize = 4;
+/// If a result may be larger than this, it is measured before the read restarts. So a refusal takes little memory.
+const UNMEASURED_BYTES_MAX: usize = 256 << 20;
 /// Encoding makes a second copy of the result.
 const COPIES: usize = 2;
 
@@ -92,23 +93,40 @@ fn unless_large<T>(found: Result<T, ReadError>) -> Result<Option<T>> {
     }
 }
 
-/// Runs a read in the long pool, with no limit on the keys that it visits.
+/// Runs a read in the long pool, with no limit on the keys that it visits. Its result may take a quarter of the budget.
 pub(super) async fn long<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>) -> Result<R::Found> {
     // Leaves part of the budget for large responses to others.
     let bytes_max = (node.budget.limit(BudgetUse::Events) / COPIES).min(R::RESULT_BYTES_MAX);
     // Starts below the maximum, so that on a small machine one slow client does not block the others.
     let mut result_bytes = RESULT_BYTES_FIRST.min(bytes_max / 2);
+    let mut needs_measuring = bytes_max > UNMEASURED_BYTES_MAX;
     loop {
-        let (store, read) = (node.store.get(), Arc::clone(&read));
-        let read = move || read.read(&store, &mut ReadBudget { result_bytes, ..ReadBudget::UNBOUNDED });
+        let (store, attempt) = (node.store.get(), Arc::clone(&read));
+        let attempt = move || attempt.read(&store, &mut ReadBudget { result_bytes, ..ReadBudget::UNBOUNDED });
         // Reserves both copies up front. A read that needs more releases everything first, so reads cannot deadlock.
-        match run_with_reservation(node, caller, result_bytes * COPIES, read).await? {
-            Err(ReadError::ResultTooLarge) if result_bytes < bytes_max => {
-                result_bytes = result_bytes.saturating_mul(GROWTH).min(bytes_max)
-            }
+        match run_with_reservation(node, caller, result_bytes * COPIES, attempt).await? {
+            Err(ReadError::ResultTooLarge) if result_bytes < bytes_max => {}
             found => return found.map_err(refusal_of),
         }
+        result_bytes = result_bytes.saturating_mul(GROWTH).min(bytes_max);
+        if needs_measuring {
+            needs_measuring = false;
+            result_bytes = result_bytes.max(measure(node, caller, Arc::clone(&read), bytes_max).await?);
+        }
     }
+}
+
+/// Runs a read in the long pool without keeping its result. Returns a lower bound of the result's size.
+///
+/// # Errors
+/// `ResponseTooLarge` if the result exceeds `bytes_max`.
+async fn measure<R: StoreRead>(node: &Node, caller: &Caller, read: Arc<R>, bytes_max: usize) -> Result<usize> {
+    let store = node.store.get();
+    let measure = move || {
+        let mut meter = ReadBudget { result_bytes: bytes_max, keeps_results: false, ..ReadBudget::UNBOUNDED };
+        read.read(&store, &mut meter).map(|_| bytes_max - meter.result_bytes)
+    };
+    node.pools.long.run(JobOwner::of(node, caller), measure).await?.map_err(refusal_of)
 }
 
 /// Runs a job in the long pool, with a reservation in the budget. The job reserves when its turn comes. If there is no

@@ -20,11 +20,13 @@ pub struct ReadBudget {
     pub allows_scans: bool,
     /// Bytes that the results may still take until they are sent.
     pub result_bytes: usize,
+    /// If false, results are only measured: they are charged, but come back without their key-values.
+    pub keeps_results: bool,
 }
 
 impl ReadBudget {
     pub const UNBOUNDED: Self =
-        Self { keys: usize::MAX, bytes: usize::MAX, allows_scans: true, result_bytes: usize::MAX };
+        Self { keys: usize::MAX, bytes: usize::MAX, allows_scans: true, result_bytes: usize::MAX, keeps_results: true };
 
     /// Charges one key or record of this size.
     ///

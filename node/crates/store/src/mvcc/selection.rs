@@ -24,13 +24,16 @@ pub(super) struct Selection<'a> {
     last_needed: Option<KeyValue>,
     bytes: usize,
     bytes_max: usize,
+    /// The number of key-values so far, if they are only measured and not kept.
+    measured_keys: Option<usize>,
 }
 
 impl<'a> Selection<'a> {
     /// Makes an empty selection. It holds no more than the budget allows.
     pub(super) fn new(query: &'a RangeQuery, budget: &ReadBudget) -> Self {
         let needed = query.keys_max().map(|limit| limit.saturating_add(1));
-        Selection { query, kvs: Vec::new(), needed, last_needed: None, bytes: 0, bytes_max: budget.result_bytes }
+        let (bytes_max, measured_keys) = (budget.result_bytes, (!budget.keeps_results).then_some(0));
+        Selection { query, kvs: Vec::new(), needed, last_needed: None, bytes: 0, bytes_max, measured_keys }
     }
 
     /// Returns the result, and charges its memory to the budget.
@@ -47,17 +50,22 @@ impl<'a> Selection<'a> {
         Ok(range::finish(self.query, self.kvs, count, current))
     }
 
+    /// Returns the number of key-values to keep, if a selection with `keys` of them is due to be pruned.
+    fn kept_by_pruning(&self, keys: usize) -> Option<usize> {
+        self.needed.filter(|needed| keys >= needed.saturating_mul(2))
+    }
+
     /// Drops the key-values past the limit, once there are twice as many as needed.
     fn prune(&mut self) {
-        let Some(needed) = self.needed.filter(|needed| self.kvs.len() >= needed.saturating_mul(2)) else { return };
+        let Some(needed) = self.kept_by_pruning(self.kvs.len()) else { return };
         range::sort(self.query.target, self.query.order, &mut self.kvs);
         self.kvs.truncate(needed);
-        self.bytes = self.kvs.iter().map(bytes_of).sum();
+        self.bytes = self.kvs.iter().map(KeyValueRef::of).map(bytes_of).sum();
         self.last_needed = self.kvs.last().cloned();
     }
 }
 
-fn bytes_of(kv: &KeyValue) -> usize {
+fn bytes_of(kv: KeyValueRef<'_>) -> usize {
     KV_BYTES + kv.key.len() + kv.value.len()
 }
 
@@ -66,6 +74,7 @@ impl RangeSink for Selection<'_> {
         self.kvs.clear();
         self.last_needed = None;
         self.bytes = 0;
+        self.measured_keys = self.measured_keys.and(Some(0));
     }
 
     fn wants(&self, found: KeyValueRef<'_>) -> bool {
@@ -78,10 +87,18 @@ impl RangeSink for Selection<'_> {
     }
 
     fn push(&mut self, found: KeyValueRef<'_>) -> ControlFlow<()> {
-        let kv = found.to_owned();
-        self.bytes += bytes_of(&kv);
-        self.kvs.push(kv);
-        self.prune();
+        self.bytes += bytes_of(found);
+        if let Some(keys) = self.measured_keys {
+            self.measured_keys = Some(keys + 1);
+            // What pruning would keep is not known. A measurement must not exceed the real size, so count nothing.
+            if self.kept_by_pruning(keys + 1).is_some() {
+                self.bytes = 0;
+                return ControlFlow::Break(());
+            }
+        } else {
+            self.kvs.push(found.to_owned());
+            self.prune();
+        }
         if self.bytes > self.bytes_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 }
@@ -143,12 +160,35 @@ mod tests {
     fn a_result_over_budget_is_refused() {
         let query = RangeQuery::default();
         let kv = found(0, (1, 1, 1, 1));
-        let mut budget = ReadBudget { result_bytes: 3 * bytes_of(&kv), ..ReadBudget::UNBOUNDED };
+        let mut budget = ReadBudget { result_bytes: 3 * bytes_of(KeyValueRef::of(&kv)), ..ReadBudget::UNBOUNDED };
         let mut select = |keys: usize| {
             let mut selection = Selection::new(&query, &budget);
             let pushed = (0..keys).take_while(|_| selection.push(KeyValueRef::of(&kv)).is_continue()).count();
             (pushed, selection.finish(keys, Revision(1), &mut budget).is_ok())
         };
         assert_eq!([select(2), select(2), select(1), select(1)], [(2, true), (1, false), (1, true), (0, false)]);
+    }
+
+    #[test]
+    fn a_measurement_keeps_nothing_and_refuses_only_what_the_read_would() {
+        let kv = found(0, (1, 1, 1, 1));
+        let select = |limit: i64, keys: usize, keeps_results: bool| {
+            let query = RangeQuery { limit, target: SortTarget::Value, ..RangeQuery::default() };
+            let result_bytes = 5 * bytes_of(KeyValueRef::of(&kv));
+            let mut budget = ReadBudget { result_bytes, keeps_results, ..ReadBudget::UNBOUNDED };
+            let mut selection = Selection::new(&query, &budget);
+            for _ in 0..keys {
+                if selection.push(KeyValueRef::of(&kv)).is_break() {
+                    break;
+                }
+            }
+            assert!(keeps_results || selection.kvs.is_empty());
+            selection.finish(keys, Revision(1), &mut budget).is_ok()
+        };
+        for limit in 0..8 {
+            for keys in 0..20 {
+                assert_eq!(select(limit, keys, false), select(limit, keys, true), "{keys} keys, limit {limit}");
+            }
+        }
     }
 }

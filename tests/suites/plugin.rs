@@ -10,6 +10,7 @@ mod compaction;
 mod decision_history;
 mod delete_admission;
 mod dry_runs;
+mod empty_files;
 mod export;
 mod failing_policies;
 mod faulty_plugins;

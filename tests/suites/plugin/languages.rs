@@ -51,7 +51,7 @@ pub(crate) fn built(home: &Path, language: &str, kind: &str, edit: impl FnOnce(&
 fn tested(file: &Path, questions: &Value) -> Printed {
     let path = file.with_file_name("questions.json");
     fs::write(&path, questions.to_string()).unwrap();
-    let config = fs::read_to_string(file.with_file_name("config.json")).unwrap_or_default();
+    let config = fs::read_to_string(file.with_file_name("config.json")).unwrap_or_else(|_| "{}".to_owned());
     let words = [
         "test",
         file.to_str().unwrap(),

@@ -9,7 +9,7 @@ use kuorum_plugin_host::Manifest;
 use kuorum_policy_file::content::ConfigFlags;
 use kuorum_policy_file::effects::Scope;
 use kuorum_policy_file::plan::{self, Plan, Unnamed};
-use kuorum_policy_file::policies::{self, Policies, WantedPlugin};
+use kuorum_policy_file::policies::{Policies, WantedPlugin};
 use kuorum_policy_file::preview::{DRY_RUN, DryRunFlag, LossFlag, Preview};
 use kuorum_policy_file::rollout::{self, Rollout, RolloutFlags};
 use kuorum_policy_file::{diff, unmatched};
@@ -44,7 +44,7 @@ pub(super) async fn configure(
     format: OutputFormat,
     ConfigureArgs { name, config, config_json, rollout: flags, loss, run }: &ConfigureArgs,
 ) -> Result<()> {
-    let config = policies::config_text(&ConfigFlags { config: config.clone(), config_json: config_json.clone() })?;
+    let config = ConfigFlags { config: config.clone(), config_json: config_json.clone() }.text()?;
     let state = flags.read_state(connection).await?;
     let missing = || anyhow!(PluginChangeError::NoPlugin(name.clone()));
     let before = state.get(name).and_then(plan::leading_revision).ok_or_else(missing)?;

@@ -23,7 +23,7 @@ use kuorum_policy_file::plan::{self, ClusterState};
 use kuorum_policy_file::preflight::{FailurePolicy, PreflightRevision, Subject};
 use kuorum_policy_file::preview::{DRY_RUN, Preview};
 use kuorum_policy_file::rollout::read_plugins;
-use kuorum_policy_file::{builtin, policies, registry, unmatched, wildcard};
+use kuorum_policy_file::{builtin, registry, unmatched, wildcard};
 use kuorum_proto::kuorum::v1::{
     PluginHttpGrant, PluginLoad, PluginLoadProgress, PluginMode, PluginOutside, PluginPreparation, PluginRevision,
 };
@@ -199,10 +199,7 @@ impl Attempt<'_> {
         let kept = self.before.as_ref().filter(|_| !load.reset);
         content.config = match kept {
             Some(kept) if load.config == ConfigFlags::default() => kept.config.clone(),
-            Some(kept) if plan::config_value(&kept.config) != json!({}) => policies::config_text(&load.config)?,
-            Some(_) | None => {
-                Some(load.config.text()?).filter(|text| !text.is_empty()).unwrap_or_else(|| "{}".to_owned())
-            }
+            Some(_) | None => load.config.text()?,
         };
         content.signature = load.signature.as_deref().map(read_signature).transpose()?.unwrap_or_default();
         if let Some(kept) = kept {

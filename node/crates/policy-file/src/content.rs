@@ -45,22 +45,29 @@ pub struct ConfigFlags {
 }
 
 impl ConfigFlags {
-    /// Returns the JSON that the plugin is given. Empty if there is no configuration.
+    /// Returns the JSON that the plugin is given, which is `{}` without either flag.
+    ///
+    /// # Errors
+    /// An empty configuration is refused. It is usually the output of a step that failed, and it would switch off a
+    /// plugin's rules.
     pub fn text(&self) -> Result<String> {
-        let text = match &self.config {
-            Some(path) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
-            None => self.config_json.clone().unwrap_or_default(),
+        let text = match (&self.config, &self.config_json) {
+            (Some(path), _) => files::text::read(path).with_context(|| format!("configuration {}", path.display()))?,
+            (None, Some(text)) => text.clone(),
+            (None, None) => return Ok("{}".to_owned()),
         };
+        if text.chars().all(|character| character.is_whitespace() || character == '\u{feff}') {
+            let path = self.config.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default();
+            bail!("the configuration{path} is empty: write {{}} if that is meant");
+        }
         if text.len() > CONFIG_BYTES_MAX {
             bail!(PluginChangeError::ConfigTooLarge);
         }
-        if !text.is_empty() {
-            check_json(&text).map_err(|problem| match &self.config {
-                Some(path) => anyhow!("{}: {problem}", path.display()),
-                None => anyhow!("{problem}; {INLINE_ADVICE}"),
-            })?;
-            wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
-        }
+        check_json(&text).map_err(|problem| match &self.config {
+            Some(path) => anyhow!("{}: {problem}", path.display()),
+            None => anyhow!("{problem}; {INLINE_ADVICE}"),
+        })?;
+        wildcard::check_config("", &serde_json::from_str(&text).unwrap_or_default());
         Ok(text)
     }
 }

@@ -126,8 +126,8 @@ impl WantedPlugin {
             name,
             sha256: Bytes::copy_from_slice(&Sha256::digest(&component)),
             config: match config {
-                Some(EntryConfig::Json(text)) => config_text(&ConfigFlags { config: None, config_json: Some(text) })?,
-                Some(EntryConfig::File(path)) => config_text(&ConfigFlags { config: Some(path), config_json: None })?,
+                Some(EntryConfig::Json(text)) => ConfigFlags { config: None, config_json: Some(text) }.text()?,
+                Some(EntryConfig::File(path)) => ConfigFlags { config: Some(path), config_json: None }.text()?,
                 None => "{}".to_owned(),
             },
             kv_read,
@@ -140,16 +140,6 @@ impl WantedPlugin {
         unmatched::warn(&component, &manifest, &content.config);
         Ok(Self { place, content, mode, component: Some(component), kinds, has_config, warnings })
     }
-}
-
-/// Reads a configuration that was given. An empty one is refused, since it would switch off a plugin's rules.
-pub fn config_text(flags: &ConfigFlags) -> Result<String> {
-    let text = flags.text()?;
-    if text.is_empty() {
-        let path = flags.config.as_ref().map(|path| format!(" {}", path.display())).unwrap_or_default();
-        bail!("the configuration{path} is empty: write {{}} if that is meant");
-    }
-    Ok(text)
 }
 
 fn missing_grants(

@@ -116,6 +116,9 @@ impl LoadDescription {
             bail!("{shown} is a recording: name it with --recording");
         }
         let text = files::text::decode(&bytes).with_context(|| format!("load {shown}"))?;
+        if text.trim().is_empty() {
+            bail!("{shown} is empty: describe a load in it, or leave out --load");
+        }
         Self::parse(&text).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
 

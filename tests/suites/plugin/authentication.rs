@@ -6,7 +6,8 @@ use kuorum_proto::authpb::permission::Type;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, make_all, told};
-use kuorum_tests::plugin_command::{ask, quota};
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{ask, quota, run_with};
 use kuorum_tests::plugin_file::golden_path;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
@@ -113,4 +114,20 @@ async fn a_limit_tells_the_usage_only_to_those_who_may_read_all_below_it() {
             assert_eq!(told(&channel, &call, Some(&token)).await, expected, "{name}");
         }
     }
+}
+
+async fn member_with_root() -> Member {
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
+    let setup = [add_user("root", "secret"), grant_role("root", "root"), enable()];
+    make_all(&member.client().channel, &setup, None).await;
+    member
+}
+
+#[tokio::test]
+async fn a_command_takes_its_variables_from_a_file_with_crlf() {
+    let member = member_with_root().await;
+    let endpoints = format!("{}\r", member.endpoint());
+    let variables = [("KUORUM_ENDPOINTS", &*endpoints), ("KUORUM_USER", "root:secret\r"), ("KUORUM_CACERT", "\r")];
+    let listed = run_with(&variables, &["plugin", "list"]);
+    assert_eq!(listed.code, 0, "{listed:?}");
 }

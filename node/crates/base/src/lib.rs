@@ -9,6 +9,7 @@
 //! - [`inbox`] and [`budget`]: the raft thread's bounded queue, and the memory budget for responses
 //! - [`position`], [`method`] and [`bounds`]: types and constants that layers share without depending on each other
 //! - [`command`]: the commands that advice prints
+//! - [`environment`]: environment variables, without the carriage returns of their file
 //! - [`size`]: sizes as text
 //! - [`text`]: foreign text as one line
 //! - [`error_text`]: classifies the error texts of other programs
@@ -29,6 +30,7 @@ pub mod child;
 pub mod clock;
 pub mod command;
 pub mod copy;
+pub mod environment;
 pub mod error_text;
 pub mod failpoint;
 pub mod files;

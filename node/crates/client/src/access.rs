@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
+use kuorum_base::environment::variable;
 use kuorum_config::{CertificateFiles, SecurityConfig};
 use kuorum_net::channel::AuthChannel;
 use tonic::{Code, Response, Status};
@@ -14,7 +15,7 @@ use crate::login::LoginFlags;
 use crate::tls::ClientTls;
 use crate::units::seconds;
 use crate::usage::{UsageError, redact};
-use crate::{block_on, help, output};
+use crate::{block_on, help, output, path_variable};
 
 #[derive(Args, Debug)]
 pub struct TlsFlags {
@@ -46,7 +47,7 @@ impl TlsFlags {
     /// Completes the flags from the environment.
     pub fn resolve(&self) -> Result<ClientTls, UsageError> {
         let file = |flag: &Option<PathBuf>, variable: &str| {
-            let path = flag.clone().or_else(|| std::env::var(variable).ok().map(PathBuf::from));
+            let path = flag.clone().or_else(|| path_variable(variable));
             path.filter(|path| !path.as_os_str().is_empty())
         };
         let when_calling = match (file(&self.cert, "KUORUM_CERT"), file(&self.key, "KUORUM_KEY")) {
@@ -64,8 +65,8 @@ impl TlsFlags {
 
 /// Returns the value of `--endpoints`, or its default.
 pub fn endpoints(flag: Option<&str>) -> String {
-    let named = flag.map(str::to_owned).or_else(|| std::env::var("KUORUM_ENDPOINTS").ok());
-    if named.is_none() && std::env::var("ETCDCTL_ENDPOINTS").is_ok_and(|value| !value.ends_with("127.0.0.1:2379")) {
+    let named = flag.map(str::to_owned).or_else(|| variable("KUORUM_ENDPOINTS"));
+    if named.is_none() && variable("ETCDCTL_ENDPOINTS").is_some_and(|value| !value.ends_with("127.0.0.1:2379")) {
         output::say("warning: kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
     }
     named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())

@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
+use kuorum_base::environment;
 use tokio::runtime::Builder;
 
 /// Writes a line to standard error, with control characters escaped. Ignores write errors.
@@ -54,7 +55,12 @@ pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Returns the path in an environment variable, or `None` if the variable is unset or empty.
 pub fn path_variable(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+    let path = match environment::variable(name) {
+        Some(text) => PathBuf::from(text),
+        // A path need not be UTF-8.
+        None => PathBuf::from(std::env::var_os(name)?),
+    };
+    (!path.as_os_str().is_empty()).then_some(path)
 }
 
 /// Returns Kuorum's directory in the user's cache directory, or `None` if the user has no home.

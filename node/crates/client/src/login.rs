@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
+use kuorum_base::environment;
 use kuorum_net::channel::{Channel, LoginError, TokenInterceptor};
 
 use crate::usage::{UsageError, redact};
@@ -92,7 +93,7 @@ impl Login {
     pub(crate) async fn authenticate(&self, channel: &Channel) -> Result<TokenInterceptor> {
         match self {
             Self::Variable => {
-                let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
+                let Some(user) = environment::variable(USER_VARIABLE) else { return Ok(TokenInterceptor::default()) };
                 let (name, password) =
                     user.split_once(':').ok_or_else(|| anyhow!("the variable {USER_VARIABLE} is not NAME:PASSWORD"))?;
                 let login = TokenInterceptor::authenticate(channel, name, password).await;

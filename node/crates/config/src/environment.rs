@@ -1,14 +1,20 @@
 //! `ETCD_*` environment variables, which set the flags that the command line does not.
 //!
 //! A variable's name is `ETCD_` and the flag's name in upper case, with `_` for `-`. An empty value counts as unset. A
-//! variable that names no flag gets a warning, so that a typo is found.
+//! variable that names no flag gets a warning, so that a typo is found. A trailing carriage return is dropped, so that
+//! an environment file may be saved with CRLF.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use kuorum_base::environment::without_carriage_return;
+use kuorum_base::files::named::is_directory_in_use;
 
 use super::error::{Result, refused};
 use super::flags::{self, FlagKind};
 use super::legacy::{self, Successor};
 use super::settings::{self, Settings};
+use super::validate::default_data_dir;
 
 /// Variables that set no flag but are ignored without a warning. etcd's builds and tests use most of them.
 const IGNORED: [&str; 4] = ["ETCD_VERSION", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CONFIG_FILE"];
@@ -19,6 +25,39 @@ struct Variable<'a> {
     text: &'a str,
     /// True if the value only adds to the gates of another source.
     is_optional: bool,
+}
+
+/// Collects the variables, each without a trailing carriage return.
+///
+/// Earlier releases kept that character, so a member may have its data in a directory whose name ends with it. Such a
+/// variable keeps its value, because the member would otherwise start empty beside its data.
+pub(super) fn collect(
+    settings: &mut Settings,
+    variables: impl Iterator<Item = (String, String)>,
+) -> BTreeMap<String, String> {
+    let mut environment = BTreeMap::new();
+    for (name, text) in variables {
+        let clean = without_carriage_return(&text);
+        let directory = directory_of(&name, &text).filter(|dir| clean != text && is_directory_in_use(dir));
+        let Some(directory) = directory else {
+            environment.insert(name, clean.to_owned());
+            continue;
+        };
+        let message = "a variable keeps its carriage return, because a directory with that name has data; to drop it, \
+                       stop the member and rename the directory";
+        settings.warn(message, vec![("environment-variable", name.clone()), ("path", directory.display().to_string())]);
+        environment.insert(name, text);
+    }
+    environment
+}
+
+/// The directory that a member creates for this variable, if there is one.
+fn directory_of(variable: &str, text: &str) -> Option<PathBuf> {
+    match variable {
+        "ETCD_DATA_DIR" | "ETCD_WAL_DIR" | "ETCD_BACKUP_DIR" | "ETCD_BACKUP_TO" => Some(text.into()),
+        "ETCD_NAME" => Some(default_data_dir(text)),
+        _ => None,
+    }
 }
 
 pub(super) fn fill(settings: &mut Settings, environment: &BTreeMap<String, String>) -> Result<()> {

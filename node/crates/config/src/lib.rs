@@ -433,7 +433,7 @@ pub fn parse_with_options(
         ParsedArguments::Help => return Ok((Command::PrintHelp(usage::full()), Options::default())),
         ParsedArguments::Settings(settings) => *settings,
     };
-    let environment: BTreeMap<String, String> = environment.collect();
+    let environment = environment::collect(&mut settings, environment);
     let file = match settings.text("config-file") {
         "" => environment.get("ETCD_CONFIG_FILE").cloned().unwrap_or_default(),
         path => path.to_owned(),

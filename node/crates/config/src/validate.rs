@@ -562,13 +562,17 @@ fn member(settings: &Settings) -> Result<MemberConfig> {
     };
     Ok(MemberConfig {
         name: name.to_owned(),
-        data_dir: settings.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
+        data_dir: settings.path("data-dir").unwrap_or_else(|| default_data_dir(name)),
         wal_dir: settings.path("wal-dir"),
         fsync: !settings.bool("unsafe-no-fsync"),
         rebuild_if_damaged: settings.bool("rebuild-if-damaged"),
         feature_level_max: feature_level_max.transpose()?,
         follow_etcd,
     })
+}
+
+pub(super) fn default_data_dir(member_name: &str) -> PathBuf {
+    format!("{member_name}.etcd").into()
 }
 
 fn limits(settings: &mut Settings) -> LimitConfig {

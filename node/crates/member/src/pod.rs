@@ -3,6 +3,7 @@
 //! Advice for such a member has no shell, and no flags of that member alone. So the member says where it runs.
 
 use kuorum_base::command::PodName;
+use kuorum_base::environment::nonempty_variable;
 use kuorum_config::{Config, Options};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +26,7 @@ impl Pod {
     /// `--auto-join`, and is named like its pod.
     pub fn of(config: &Config, options: &Options) -> Option<Self> {
         let name = &config.member.name;
-        if !options.auto_join || variable(NAME_VARIABLE)? != *name {
+        if !options.auto_join || nonempty_variable(NAME_VARIABLE)? != *name {
             return None;
         }
 
@@ -38,7 +39,11 @@ impl Pod {
             }
         }
 
-        Some(Self { namespace: variable(NAMESPACE_VARIABLE), checksum: variable(CHECKSUM_VARIABLE), sibling_urls })
+        Some(Self {
+            namespace: nonempty_variable(NAMESPACE_VARIABLE),
+            checksum: nonempty_variable(CHECKSUM_VARIABLE),
+            sibling_urls,
+        })
     }
 
     /// Returns the full name of the pod `name` in this pod's namespace.
@@ -56,11 +61,6 @@ pub fn are_siblings(one: &str, other: &str) -> bool {
 fn stateful_set_of(pod: &str) -> Option<&str> {
     let (stateful_set, ordinal) = pod.rsplit_once('-')?;
     ordinal.parse::<u32>().is_ok().then_some(stateful_set)
-}
-
-/// Reads an environment variable. An empty one counts as not set.
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]

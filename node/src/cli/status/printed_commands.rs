@@ -3,6 +3,7 @@
 //! Advice arrives as text, also from members of older releases, and has its commands in backticks.
 
 use kuorum_base::command::{self, ClusterCall, PodName};
+use kuorum_base::environment::nonempty_variable;
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::login::{Login, USER_VARIABLE};
 use kuorum_diagnosis::state_of;
@@ -21,11 +22,11 @@ struct Caller<'a> {
 /// Adds the operator's TLS flags and user to the commands in all problems. In a pod, wraps them in `kubectl exec`.
 pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndpoints) {
     // This command runs in a member's pod if a member of the same StatefulSet reports a pod.
-    let pod_name = read_variable(pod::NAME_VARIABLE).unwrap_or_default();
+    let pod_name = nonempty_variable(pod::NAME_VARIABLE).unwrap_or_default();
     let mut states = status.members.iter().filter_map(state_of);
     let sibling = states.find(|state| state.name == pod_name || pod::are_siblings(&state.name, &pod_name));
     let pod = sibling.and_then(|state| state.pod);
-    let caller = Caller { members, variable: &read_variable, pod: pod.as_ref().map(|pod| pod.named(&pod_name)) };
+    let caller = Caller { members, variable: &nonempty_variable, pod: pod.as_ref().map(|pod| pod.named(&pod_name)) };
 
     for problem in &mut status.problems {
         problem.advice = caller.complete_all(&problem.advice);
@@ -33,10 +34,6 @@ pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndp
             *step = caller.complete_all(step);
         }
     }
-}
-
-fn read_variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 impl Caller<'_> {

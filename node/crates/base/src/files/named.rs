@@ -42,6 +42,11 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     super::text::decode(&read(path)?)
 }
 
+/// Whether a path names a directory that has entries, or one that can't be listed.
+pub fn is_directory_in_use(path: &Path) -> bool {
+    path.is_dir() && !std::fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
+}
+
 #[cfg(test)]
 mod tests {
     use rustix::fs::{CWD, FileType, Mode, mknodat};

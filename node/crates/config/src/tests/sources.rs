@@ -106,3 +106,31 @@ fn odd_values_that_etcd_accepts_are_accepted() {
     assert_eq!(config.tls.clients.self_signed.map(|generated| generated.years), Some(1));
     assert!(config.tls.peers.checks_address);
 }
+
+#[test]
+fn variables_from_a_file_with_crlf_read_like_clean_ones() {
+    let clean =
+        [("ETCD_NAME", "n1"), ("ETCD_DATA_DIR", "/missing"), ("ETCD_SNAPSHOT_COUNT", "7"), ("ETCD_WAL_DIR", "")];
+    let values = clean.map(|(_, value)| format!("{value}\r"));
+    let with_crlf = Vec::from_iter(clean.iter().zip(&values).map(|((name, _), value)| (*name, value.as_str())));
+    assert_eq!(served(&[], &with_crlf), served(&[], &clean));
+}
+
+#[test]
+fn a_directory_with_data_keeps_the_carriage_return_in_its_name() {
+    let home = tempfile::tempdir().unwrap();
+    let clean = home.path().join("data").display().to_string();
+    let odd = format!("{clean}\r");
+    let data_dir = |variable: &str| {
+        let (config, warnings) = served(&[], &[(variable, &odd)]);
+        (config.member.data_dir.display().to_string(), warnings.iter().any(|text| text.contains("carriage return")))
+    };
+    std::fs::create_dir(&odd).unwrap();
+    assert_eq!(data_dir("ETCD_DATA_DIR"), (clean.clone(), false));
+    std::fs::create_dir(format!("{odd}/member")).unwrap();
+    assert_eq!(data_dir("ETCD_DATA_DIR"), (odd.clone(), true));
+
+    assert_eq!(data_dir("ETCD_NAME"), (format!("{clean}.etcd"), false));
+    std::fs::create_dir_all(format!("{odd}.etcd/member")).unwrap();
+    assert_eq!(data_dir("ETCD_NAME"), (format!("{odd}.etcd"), true));
+}

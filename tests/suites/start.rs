@@ -1,6 +1,7 @@
 //! Starting, restarting and stopping a member, and the checks of its flags and its data directory.
 
 pub(crate) mod member_directory;
+mod misplaced_secrets;
 mod network_file_system;
 mod power_cut;
 mod refusals;

@@ -26,6 +26,6 @@ pub(super) fn from_config(config: &TokenConfig) -> Result<TokenProvider> {
 
 fn read(option: &str, file: &Option<PathBuf>) -> Result<Option<Vec<u8>>> {
     let Some(file) = file else { return Ok(None) };
-    let named = || format!("--auth-token has {option}={}", file.display());
+    let named = || format!("--auth-token has {option}={}", files::misplaced::secret_file_name(file));
     files::named::read(file).map(Some).with_context(named)
 }

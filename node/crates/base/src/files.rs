@@ -6,11 +6,12 @@
 //! for the work that frees space. [`space`] owns both.
 //! [`pinned`] keeps writes in the directories that were opened.
 //! [`memory`] reads the memory limit from /proc and cgroups. [`text`] decodes text files, and [`json`] parses
-//! hand-written JSON.
+//! hand-written JSON. [`misplaced`] hides a secret that was given in place of a file name.
 
 pub mod ballast;
 pub mod disk_reserve;
 pub mod json;
+pub mod misplaced;
 pub mod named;
 pub mod pinned;
 pub mod removal;

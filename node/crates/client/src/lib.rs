@@ -23,6 +23,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use kuorum_base::environment;
+use kuorum_base::files::misplaced;
 use tokio::runtime::Builder;
 
 /// Writes a line to standard error, with control characters escaped. Ignores write errors.
@@ -53,14 +54,15 @@ pub fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     runtime.block_on(work)
 }
 
-/// Returns the path in an environment variable, or `None` if the variable is unset or empty.
+/// Returns the path in an environment variable, or `None` if the variable is unset or empty. A secret in its place is
+/// concealed.
 pub fn path_variable(name: &str) -> Option<PathBuf> {
     let path = match environment::variable(name) {
         Some(text) => PathBuf::from(text),
         // A path need not be UTF-8.
         None => PathBuf::from(std::env::var_os(name)?),
     };
-    (!path.as_os_str().is_empty()).then_some(path)
+    (!path.as_os_str().is_empty()).then(|| misplaced::concealed(&path).to_owned())
 }
 
 /// Returns Kuorum's directory in the user's cache directory, or `None` if the user has no home.

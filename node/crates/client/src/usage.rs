@@ -4,6 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use kuorum_base::files::misplaced;
 use kuorum_plugin_host::ManifestKey;
 
 use crate::output;
@@ -44,7 +45,13 @@ impl From<clap::Error> for UsageError {
 }
 
 /// Prepares an argument for an error: escapes it, and cuts it where a password could begin, as in `root:secret`.
+/// Hides all of a key.
 pub fn redact(text: &str) -> String {
+    // The name of an unknown flag is what the user needs to see. Its value is cut below.
+    let is_flag = text.strip_prefix("--").is_some_and(|name| name.starts_with(char::is_alphabetic));
+    if !is_flag && misplaced::is_content(text) {
+        return misplaced::PLACEHOLDER.to_owned();
+    }
     let head = text.split_inclusive([':', '=', '@']).next().unwrap_or_default();
     let head: String = head.chars().take(REPEATED_CHARS_MAX).collect();
     format!("{}{}", kuorum_base::logging::escaped(&head), if head == text { "" } else { "..." })

@@ -8,6 +8,7 @@
 use std::ffi::OsString;
 
 use kuorum_base::error_text::UNDEFINED_FLAG;
+use kuorum_base::files::misplaced;
 
 use super::error::{ConfigError, Result, refused};
 use super::flags::{self, Flag, FlagKind};
@@ -38,7 +39,7 @@ pub(super) fn read(arguments: impl Iterator<Item = OsString>) -> Result<ParsedAr
         };
         let (name, text) = word.split_once('=').map_or((word, None), |(name, text)| (name, Some(text.to_owned())));
         if name.is_empty() || name.starts_with('-') {
-            return Err(ConfigError::Usage(format!("bad flag syntax: {argument}")));
+            return Err(ConfigError::Usage(format!("bad flag syntax: {}", without_secret(&argument))));
         }
         if matches!(name, "h" | "help") {
             return Ok(ParsedArguments::Help);
@@ -127,7 +128,12 @@ pub fn value_advice(name: &str) -> Option<String> {
 }
 
 fn not_a_flag(word: &str) -> ConfigError {
-    refused(format!("{word:?} is not a valid flag"))
+    refused(format!("{:?} is not a valid flag", without_secret(word)))
+}
+
+/// A key may have lost its flag, for example to a space after the `=`.
+fn without_secret(argument: &str) -> &str {
+    if misplaced::is_content(argument) { misplaced::PLACEHOLDER } else { argument }
 }
 
 fn utf8(argument: Result<String, OsString>) -> Result<String> {

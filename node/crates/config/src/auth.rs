@@ -1,11 +1,12 @@
 //! Authentication settings: --auth-token, --auth-token-ttl and --bcrypt-cost.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use kuorum_base::clock::duration;
+use kuorum_base::files::misplaced;
 
 use super::error::{Result, refused};
 use super::settings::Settings;
@@ -21,7 +22,10 @@ const JWT_OPTIONS: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
 
 pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig> {
     let text = settings.text("auth-token").to_owned();
-    let tokens = tokens(&text, settings).map_err(|problem| refused(format!("--auth-token is {text:?}: {problem}")))?;
+    let tokens = tokens(&text, settings).map_err(|problem| {
+        let value = if may_have_key(&text) { String::new() } else { format!(" is {text:?}") };
+        refused(format!("--auth-token{value}: {problem}"))
+    })?;
     let cost = settings.unsigned("bcrypt-cost");
     let bcrypt_cost = match u32::try_from(cost) {
         Ok(number) if BCRYPT_COSTS.contains(&cost) => number,
@@ -36,6 +40,11 @@ pub(super) fn auth(settings: &mut Settings) -> Result<AuthConfig> {
     Ok(AuthConfig { tokens, bcrypt_cost, names_by_certificate })
 }
 
+/// Whether the flag may hold a key in place of its file name. An HMAC key can be any text.
+fn may_have_key(text: &str) -> bool {
+    text.contains("priv-key") || misplaced::is_content(text)
+}
+
 /// Parses a token type followed by comma-separated options. An empty type disables password login, as in etcd.
 fn tokens(text: &str, settings: &mut Settings) -> anyhow::Result<TokenConfig> {
     let (kind, options) = text.split_once(',').map_or((text, None), |(kind, options)| (kind, Some(options)));
@@ -43,6 +52,10 @@ fn tokens(text: &str, settings: &mut Settings) -> anyhow::Result<TokenConfig> {
     for option in options.into_iter().flat_map(|options| options.split(',')) {
         match option.split_once('=') {
             Some((name, value)) if !value.contains('=') && named.insert(name, value).is_none() => {}
+            _ if may_have_key(text) => bail!(
+                "auth: invalid auth options: an option is not name=value, or comes twice; for priv-key and pub-key, a \
+                 file name is expected, not the key itself"
+            ),
             _ => bail!("auth: invalid auth options: {option:?} is not name=value, or comes twice"),
         }
     }
@@ -75,6 +88,6 @@ fn jwt(options: &BTreeMap<&str, &str>) -> anyhow::Result<TokenConfig> {
     };
     let method = option("sign-method")
         .ok_or_else(|| anyhow!("auth: invalid auth options: it needs sign-method=, such as RS256"))?;
-    let file = |name| option(name).map(PathBuf::from);
+    let file = |name| option(name).map(|file| misplaced::concealed(Path::new(file)).to_owned());
     Ok(TokenConfig::Jwt { method: method.to_owned(), public_key: file("pub-key"), private_key: file("priv-key"), ttl })
 }

@@ -94,6 +94,7 @@ const ETCD_DURATION_NS_MIN: i64 = 1_000_000;
 
 pub(super) fn read(path: &str) -> Result<Settings> {
     let text = files::named::read_text(Path::new(path)).map_err(|error| {
+        let path = files::misplaced::concealed(Path::new(path)).display();
         refused(format!("config file {path} cannot be read: {}; name a readable YAML file", os_message(&error)))
     })?;
     let mut reader = ConfigFileReader { path, settings: Settings::for_file(), unknown: Vec::new() };

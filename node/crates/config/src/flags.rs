@@ -17,6 +17,25 @@ pub(super) struct Flag {
     pub(super) about: &'static str,
 }
 
+impl Flag {
+    /// Whether the value names files that the member reads.
+    pub(super) fn names_input_file(&self) -> bool {
+        const WITHOUT_SUFFIX: [&str; 10] = [
+            "desired-members",
+            "discovery-cacert",
+            "discovery-cert",
+            "discovery-key",
+            "initial-policies",
+            "plugin-credentials",
+            "plugin-trusted-keys",
+            "restore-from",
+            "restore-identity",
+            "restore-settings",
+        ];
+        self.name.ends_with("-file") || WITHOUT_SUFFIX.contains(&self.name)
+    }
+}
+
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlagKind {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use kuorum_base::clock::duration;
+use kuorum_base::files::misplaced;
 
 use super::Warning;
 use super::flags::{self, Flag, FlagKind};
@@ -53,11 +54,31 @@ impl Settings {
     }
 
     /// A later value replaces an earlier one. Feature gates are merged instead, as in etcd.
-    pub(super) fn put(&mut self, flag: &'static Flag, value: FlagValue) {
+    pub(super) fn put(&mut self, flag: &'static Flag, mut value: FlagValue) {
+        if flag.names_input_file() {
+            self.conceal_secrets(flag, &mut value);
+        }
         self.gate_sources += usize::from(flag.kind == FlagKind::Gates);
         match (self.values.get_mut(flag.name), value) {
             (Some(FlagValue::Gates(earlier)), FlagValue::Gates(later)) => earlier.merge(&later),
             (_, value) => drop(self.values.insert(flag.name, value)),
+        }
+    }
+
+    /// Replaces each secret that stands in place of a file name. That is no error yet, since the member may never read
+    /// the file.
+    fn conceal_secrets(&mut self, flag: &Flag, value: &mut FlagValue) {
+        let names = match value {
+            FlagValue::Text(name) => std::slice::from_mut(name),
+            FlagValue::List(names) => names.as_mut_slice(),
+            other => wrong_kind(flag.name, other),
+        };
+        for name in names {
+            if misplaced::is_content(name.as_str()) {
+                misplaced::PLACEHOLDER.clone_into(name);
+                let message = "a flag expects a file name, but has a key or the content of a file";
+                self.warn(message, vec![("flag-name", flag.name.to_owned())]);
+            }
         }
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
+use kuorum_base::files::misplaced;
 use libyaml_safer::{Event, EventData, Parser, ScalarStyle};
 
 use super::number;
@@ -301,6 +302,9 @@ impl fmt::Display for YamlNode {
             Yaml::Mapping(_) => f.write_str("a section"),
             Yaml::Plain(_) if self.is_null() => f.write_str("null"),
             Yaml::Plain(text) if self.text().is_none() => f.write_str(text),
+            Yaml::Plain(text) | Yaml::Quoted(text) if misplaced::is_content(text.as_str()) => {
+                write!(f, "the string {}", misplaced::PLACEHOLDER)
+            }
             Yaml::Plain(text) | Yaml::Quoted(text) => write!(f, "the string {text:?}"),
         }
     }

@@ -364,7 +364,8 @@ pub(crate) fn header<'a>(headers: &'a [(String, String)], name: &str) -> Option<
 }
 
 fn tls_config(route: &HttpRoute<'_>) -> Result<Arc<ClientConfig>, ConfigError> {
-    let security = SecurityConfig { authorities: route.ca_file.map(Path::to_owned), ..SecurityConfig::default() };
+    let authorities = route.ca_file.map(|file| kuorum_base::files::misplaced::concealed(file).to_owned());
+    let security = SecurityConfig { authorities, ..SecurityConfig::default() };
     let credentials = TlsCredentials::load(&security).map_err(|error| ConfigError::CaFile(error.into()))?;
     Ok(match route.keeps_system_cas {
         true => credentials.for_outgoing_with_system_cas(),

@@ -186,7 +186,8 @@ impl FileVersion {
 
 /// Reads and validates the file. The error names the file.
 fn read(path: &Path) -> Result<LoadedFile, ConfigError> {
-    read_entries(path).map_err(|error| error.within(format!("the credentials of plugins in {}", path.display())))
+    let subject = || format!("the credentials of plugins in {}", files::misplaced::secret_file_name(path));
+    read_entries(path).map_err(|error| error.within(subject()))
 }
 
 fn read_entries(path: &Path) -> Result<LoadedFile, ConfigError> {

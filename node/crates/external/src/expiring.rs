@@ -80,12 +80,11 @@ impl<T> ExpiringCache<T> {
 
 /// Reads a token, without the white space around it. Call it for each use, since the kubelet rotates such files.
 pub(crate) fn read_token(path: &Path) -> Result<String, ConfigError> {
+    let subject = || format!("the token file {}", files::misplaced::secret_file_name(path));
     match files::named::read_text(path) {
-        Ok(text) if text.trim().is_empty() => {
-            Err(ConfigError::Invalid(format!("the token file {} is empty", path.display())))
-        }
+        Ok(text) if text.trim().is_empty() => Err(ConfigError::Invalid(format!("{} is empty", subject()))),
         Ok(text) => Ok(text.trim().to_owned()),
-        Err(error) => Err(ConfigError::Io(error).within(format!("the token file {}", path.display()))),
+        Err(error) => Err(ConfigError::Io(error).within(subject())),
     }
 }
 
@@ -113,5 +112,11 @@ mod tests {
         assert_eq!(get(6_900, Some("three")), Ok("three"));
         cache.invalidate();
         assert_eq!(get(6_900, Some("four")), Ok("four"));
+    }
+
+    #[test]
+    fn a_token_in_place_of_its_file_is_not_repeated() {
+        let error = read_token(Path::new("s3cret")).unwrap_err().to_string();
+        assert!(error.contains("a file name is expected") && !error.contains("s3cret"), "{error}");
     }
 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use clap::Args;
 use kuorum_base::files;
-use kuorum_client::output;
+use kuorum_client::{flag_values, output};
 use kuorum_plugin_host::{Manifest, PluginSource, RequestedLimits, Urgency};
 use kuorum_proto::kuorum::v1::{PluginLimits, PluginOutside};
 use kuorum_state::policy::plugins::{CONFIG_BYTES_MAX, PluginChangeError, SIGNATURE_BYTES, check_json};
@@ -74,7 +74,10 @@ impl ConfigFlags {
 
 pub fn location(text: &str) -> Result<ComponentLocation, String> {
     let reference = Reference::parse(text).transpose()?;
-    Ok(reference.map_or_else(|| ComponentLocation::File(text.into()), ComponentLocation::Registry))
+    match reference {
+        Some(reference) => Ok(ComponentLocation::Registry(reference)),
+        None => Ok(ComponentLocation::File(flag_values::file_name(text.into())?)),
+    }
 }
 
 /// Reads a component. Also returns its source: `builtin:NAME`, a reference by digest, or nothing for a file.

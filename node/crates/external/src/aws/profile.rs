@@ -6,6 +6,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use kuorum_base::files;
+use kuorum_base::files::misplaced::concealed;
 use reqsign_aws_v4::{Credential as AccessKey, SharedConfig};
 use reqsign_core::{Context, FileRead};
 
@@ -61,7 +62,7 @@ impl ProfileFiles {
         let home = env("HOME").map(PathBuf::from).or_else(std::env::home_dir).unwrap_or_else(|| "/".into());
         let path = |variable: &str, usual: &str| {
             let path = env(variable).unwrap_or_else(|| usual.to_owned());
-            path.strip_prefix("~/").map_or_else(|| PathBuf::from(&path), |rest| home.join(rest))
+            path.strip_prefix("~/").map_or_else(|| concealed(Path::new(&path)).to_owned(), |rest| home.join(rest))
         };
         Self {
             config: path(CONFIG_VARIABLE, "~/.aws/config"),

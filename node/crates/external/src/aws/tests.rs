@@ -107,6 +107,13 @@ fn a_config_file_may_have_the_forms_that_botocore_takes() {
 }
 
 #[test]
+fn credentials_in_place_of_their_file_are_not_repeated() {
+    let content = format!("[ops]\n{KEY}");
+    let error = found(&home_with("", ""), &[OPS, ("AWS_SHARED_CREDENTIALS_FILE", &content)]).err().unwrap().to_string();
+    assert!(error.contains("a file name is expected") && !error.contains("s3cret"), "{error}");
+}
+
+#[test]
 fn a_profile_that_can_not_be_used_is_an_error() {
     for (settings, words) in [
         ("aws_secret_access_key = s3cret", "has only one of"),

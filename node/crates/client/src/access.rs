@@ -1,6 +1,6 @@
 //! The flags that say how a command reaches a member. The TLS flags are those of etcdctl, and mean the same.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -109,6 +109,12 @@ pub struct ClusterFlags {
 }
 
 impl ClusterFlags {
+    /// Declares a file that the command reads. If that is standard input, the password is not read from there.
+    pub fn note_input_file(&mut self, file: Option<&Path>) {
+        let names = ["/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"].map(Path::new);
+        self.login.is_input_taken |= file.is_some_and(|file| names.contains(&file));
+    }
+
     /// Completes the flags from the environment, and asks for the password if it is missing.
     pub fn resolve(&self) -> Result<ClusterEndpoints, UsageError> {
         let access = self.tls.resolve()?;

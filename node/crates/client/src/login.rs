@@ -29,6 +29,9 @@ pub struct LoginFlags {
     /// The answer to the prompt. A command may connect several times.
     #[arg(skip)]
     typed_password: OnceLock<String>,
+    /// Whether the command reads a file from standard input, which then holds no password.
+    #[arg(skip)]
+    pub(crate) is_input_taken: bool,
 }
 
 /// The user as whom a command logs in.
@@ -70,7 +73,7 @@ impl LoginFlags {
         if let Some(password) = self.typed_password.get() {
             return Ok(password);
         }
-        let password = read_password().map_err(|error| {
+        let password = self.read_password().map_err(|error| {
             UsageError(format!(
                 "the password of --user can't be read ({error}): pass --user NAME:PASSWORD, or use a terminal, as with \
                  kubectl exec -it"
@@ -78,15 +81,19 @@ impl LoginFlags {
         })?;
         Ok(self.typed_password.get_or_init(|| password))
     }
-}
 
-/// Prompts on a terminal. Otherwise reads the first line of standard input.
-fn read_password() -> io::Result<String> {
-    if io::stdin().is_terminal() {
-        return rpassword::prompt_password("Password: ");
+    /// Takes the first line that is piped in. If there is none, prompts on the controlling terminal.
+    fn read_password(&self) -> io::Result<String> {
+        if !self.is_input_taken
+            && !io::stdin().is_terminal()
+            && let Some(line) = io::stdin().lines().next()
+        {
+            return Ok(line?.trim_start_matches('\u{feff}').to_owned());
+        }
+        rpassword::prompt_password("Password: ").map_err(|error| {
+            io::Error::other(format!("standard input has none, and the terminal can't be used: {error}"))
+        })
     }
-    let line = io::stdin().lines().next().ok_or_else(|| io::Error::other("standard input is empty"))??;
-    Ok(line.trim_start_matches('\u{feff}').to_owned())
 }
 
 impl Login {
@@ -122,7 +129,8 @@ mod tests {
 
     fn check(user: Option<&str>, password: Option<&str>) -> Login {
         let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
-        let flags = LoginFlags { user, password, typed_password: OnceLock::from("typed".to_owned()) };
+        let flags =
+            LoginFlags { user, password, typed_password: OnceLock::from("typed".to_owned()), is_input_taken: false };
         assert!(!format!("{flags:?}").contains("secret"));
         flags.resolve().unwrap()
     }

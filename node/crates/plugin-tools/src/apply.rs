@@ -34,10 +34,14 @@ pub(super) struct ApplyArgs {
 }
 
 impl ApplyArgs {
+    /// The path from which the policy file is read.
+    pub(super) fn path(&self) -> &Path {
+        if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file }
+    }
+
     /// Reads the file and its components. It needs no cluster.
     pub(super) fn read(&self) -> Result<Policies> {
-        let is_stdin = self.file == Path::new("-");
-        let text = files::text::read(if is_stdin { Path::new("/dev/stdin") } else { &self.file });
+        let text = files::text::read(self.path());
         let text = text.with_context(|| format!("policy file {}", self.file.display()))?;
         kuorum_client::block_on(Policies::read(&self.file, &text))
     }

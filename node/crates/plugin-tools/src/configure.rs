@@ -27,7 +27,7 @@ pub(super) struct ConfigureArgs {
     name: String,
     /// A file with the whole new configuration, in JSON.
     #[arg(long, value_name = "FILE")]
-    config: Option<std::path::PathBuf>,
+    pub(super) config: Option<std::path::PathBuf>,
     /// The whole new configuration, inline.
     #[arg(long, value_name = "TEXT")]
     config_json: Option<String>,

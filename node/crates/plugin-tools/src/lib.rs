@@ -59,15 +59,18 @@ fn dispatch(PluginArgs { output, command }: PluginArgs) -> anyhow::Result<ExitCo
         PluginCommand::Bench(bench) => bench::bench(output, &bench),
         PluginCommand::Simulate(simulate) => return simulate::simulate(output, &simulate),
         PluginCommand::Replay(replay) => return replay::replay(output, &replay),
-        PluginCommand::Load(on) => {
+        PluginCommand::Load(mut on) => {
+            on.cluster.note_input_file(on.args.config.config.as_deref());
             let granted = on.args.grants.granted()?;
             return on.cluster.run(async |member| load::load(member, output, &on.args, granted).await);
         }
-        PluginCommand::Apply(on) => {
+        PluginCommand::Apply(mut on) => {
+            on.cluster.note_input_file(Some(on.args.path()));
             let policies = on.args.read()?;
             on.cluster.run(async |member| apply::apply(member, output, &on.args, &policies).await)
         }
-        PluginCommand::Configure(on) => {
+        PluginCommand::Configure(mut on) => {
+            on.cluster.note_input_file(on.args.config.as_deref());
             on.cluster.run(async |member| configure::configure(member, output, &on.args).await)
         }
         PluginCommand::List(cluster) => cluster.run(async |member| show::list(member, output).await),

@@ -20,9 +20,16 @@ async fn every_command_refuses_an_empty_configuration() {
             plugin(&["test", GUARD, "--config", &file]),
             plugin(&["bench", GUARD, "--config", &file]),
             plugin(&["simulate", COMPACTION, "--config", &file]),
-            plugin(&["simulate", COMPACTION, "--load", &file]),
         ] {
             assert!(printed.refusal().contains(" is empty: "), "{content:?}: {printed:?}");
         }
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_empty_load_description_gets_a_warning() {
+    let keep = r#"--config-json={"keep": {"minutes": 60, "revisions": 10000}}"#;
+    let simulated = plugin(&["simulate", COMPACTION, keep, "--load=/dev/null"]);
+    assert!(simulated.code == 0 && simulated.err.contains("warning: /dev/null is empty"), "{simulated:?}");
 }

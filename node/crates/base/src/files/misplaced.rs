@@ -13,6 +13,9 @@ pub const PLACEHOLDER: &str = "<hidden, as it may be a secret: a file name is ex
 
 /// A shorter value holds no key. A raw Ed25519 key has 44 characters in Base64.
 const KEY_CHARS_MIN: usize = 40;
+/// Sixteen random bytes, the least that serves as a key, in Base64 and in hexadecimal.
+const BASE64_KEY_CHARS_MIN: usize = 24;
+const HEX_KEY_CHARS_MIN: usize = 32;
 /// The starts of keys and tokens that are written as one line.
 const KEY_STARTS: [&str; 13] = [
     // The key of one encrypted backup.
@@ -42,7 +45,13 @@ const EXTENSION_CHARS_MAX: usize = 5;
 /// Whether a value is a key or the content of a file, rather than a file name.
 pub fn is_content(path: impl AsRef<Path>) -> bool {
     let path = path.as_ref();
-    has_form_of_content(path.to_string_lossy().trim()) && !path.exists()
+    (has_form_of_content(path.to_string_lossy().trim()) || is_hexadecimal(path)) && !path.exists()
+}
+
+/// Whether a value is a random key in hexadecimal, or a hash. Only the latter may name a file that is to be written.
+pub fn is_hexadecimal(path: &Path) -> bool {
+    let bytes = path.as_os_str().as_encoded_bytes().trim_ascii();
+    bytes.len() >= HEX_KEY_CHARS_MIN && bytes.iter().all(u8::is_ascii_hexdigit)
 }
 
 /// Returns the path, or [`PLACEHOLDER`] if it [is content](is_content).
@@ -69,7 +78,15 @@ fn has_form_of_content(text: &str) -> bool {
     }
     let has_lines_of_settings = text.contains('\n') && (text.contains('=') || text.contains(": "));
     let is_key = text.len() >= KEY_CHARS_MIN && KEY_STARTS.iter().any(|start| text.starts_with(start));
-    has_lines_of_settings || is_key || has_age_key(text) || CONTENT_MARKS.iter().any(|mark| text.contains(mark))
+    let has_mark = CONTENT_MARKS.iter().any(|mark| text.contains(mark));
+    has_lines_of_settings || is_key || is_padded_base64(text) || has_age_key(text) || has_mark
+}
+
+/// Without its padding, Base64 can't be told from a path.
+fn is_padded_base64(text: &str) -> bool {
+    let digits = text.trim_end_matches('=');
+    let has_only_digits = digits.chars().all(|c| c.is_ascii_alphanumeric() || "+/-_".contains(c));
+    text.len() >= BASE64_KEY_CHARS_MIN && text.len().is_multiple_of(4) && digits.len() < text.len() && has_only_digits
 }
 
 /// A file may be named `age-secret-key-1.txt`, so the start of a key is not enough.
@@ -99,6 +116,8 @@ mod tests {
             "[default]\naws_secret_access_key=hunter2",
             "name: a\ndiscovery-password: hunter2",
             r#"{"password": "hunter2"}"#,
+            "3f9a0c5e7b1d4826a3f9a0c5e7b1d482",
+            "/k3Jq/8Zx+0aB7cD9eF1gH3iJ5kL7mN9oP1qR3sT5uw=",
         ] {
             assert_eq!(concealed(Path::new(text)), Path::new(PLACEHOLDER), "{text}");
         }
@@ -110,7 +129,16 @@ mod tests {
         let existing = dir.path().join(AGE_KEY);
         std::fs::write(&existing, "").unwrap();
         let url = r#"plugin://a.wasm?config={"a":1}"#;
-        for text in ["", "key", "age-secret-key-1.txt", "MII.pem", "two\nlines", url, existing.to_str().unwrap()] {
+        for text in [
+            "",
+            "key",
+            "/run/secrets/etcd/serverkey0",
+            "age-secret-key-1.txt",
+            "MII.pem",
+            "two\nlines",
+            url,
+            existing.to_str().unwrap(),
+        ] {
             assert!(!is_content(text), "{text}");
         }
     }

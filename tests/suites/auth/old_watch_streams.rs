@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use kuorum_tests::client::Client;
 use kuorum_tests::login::{Call, add_role, add_user, as_root, delete_user, enable, grant_role, log_in, make_all};
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::{Subject, workspace};
@@ -12,7 +13,7 @@ use kuorum_tests::{eventually, kv, raw};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
 /// Long enough that a busy machine still uses a token in time.
@@ -48,12 +49,16 @@ struct WatchStream {
 
 impl WatchStream {
     async fn open(member: &Member, headers: &[(&'static str, &str)]) -> Self {
+        Self::open_with(member.client(), headers).await
+    }
+
+    async fn open_with(mut client: Client, headers: &[(&'static str, &str)]) -> Self {
         let (requests, queued) = mpsc::channel(1);
         let mut request = Request::new(ReceiverStream::new(queued));
         for (name, value) in headers {
             request.metadata_mut().insert(*name, value.parse().unwrap());
         }
-        Self { requests, responses: member.client().watch.watch(request).await.unwrap().into_inner() }
+        Self { requests, responses: client.watch.watch(request).await.unwrap().into_inner() }
     }
 
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
@@ -161,4 +166,18 @@ async fn the_go_client_gets_another_try_if_roles_change_between_its_login_and_it
     as_root(&channel, &add_role("new")).await;
     let mut stream = WatchStream::open(&member, &[("token", &token), ("client-api-version", "3.7")]).await;
     assert_eq!(stream.create("new").await.unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test]
+async fn a_node_client_is_refused_the_new_watch_and_keeps_its_old_ones() {
+    let (member, channel) = member_with(&jwt(Duration::from_secs(3_600))).await;
+    make_all(&channel, &[enable()], None).await;
+    let endpoint = Endpoint::from_shared(member.client_url()).unwrap().user_agent("grpc-node-js/1.14.7").unwrap();
+    let client = Client::over(endpoint.connect_lazy());
+    let mut stream = WatchStream::open_with(client, &[("token", &log_ann_in(&channel).await)]).await;
+    stream.watch("old").await;
+    as_root(&channel, &add_role("new")).await;
+    assert!(stream.create("new").await.unwrap().canceled);
+    as_root(&channel, &put("old")).await;
+    assert_eq!(stream.next().await.unwrap().events.len(), 1);
 }

@@ -21,6 +21,7 @@ use super::frame::{Encoding, Inflater};
 use super::sender::Sender;
 use crate::service;
 use crate::service::caller::Caller;
+use crate::service::watch::ClientLibrary;
 
 /// Distinct client versions that one I/O worker counts. Clients choose the value, and each becomes a metric series that
 /// is never dropped.
@@ -45,8 +46,7 @@ pub(super) struct Call {
     pub(super) method: Method,
     pub(super) deadline: Option<Instant>,
     pub(super) encoding: Encoding,
-    /// Whether the client states its API version, as only etcd's Go client does.
-    pub(super) is_go_client: bool,
+    pub(super) library: ClientLibrary,
     requires_leader: bool,
     /// The client's API version, as an index into this I/O worker's counters. `None` when it is not valid UTF-8.
     version: Option<usize>,
@@ -61,6 +61,7 @@ struct Metadata<'a> {
     token: Option<&'a [u8]>,
     authorization: Option<&'a [u8]>,
     requires_leader: Option<&'a [u8]>,
+    user_agent: Option<&'a [u8]>,
 }
 
 impl<'a> Metadata<'a> {
@@ -74,11 +75,25 @@ impl<'a> Metadata<'a> {
                 "token" => &mut metadata.token,
                 "authorization" => &mut metadata.authorization,
                 "hasleader" => &mut metadata.requires_leader,
+                "user-agent" => &mut metadata.user_agent,
                 _ => continue,
             };
             field.get_or_insert(value.as_bytes());
         }
         metadata
+    }
+
+    fn library(&self) -> ClientLibrary {
+        // Only etcd's Go client states its API version.
+        if self.version.is_some() {
+            return ClientLibrary::Go;
+        }
+        let mut products = self.user_agent.unwrap_or_default().split(|byte| *byte == b' ');
+        if products.any(|product| product.starts_with(b"grpc-node")) {
+            ClientLibrary::Node
+        } else {
+            ClientLibrary::Other
+        }
     }
 
     /// The token is kept even with authentication off, since this member's state may be stale.
@@ -111,7 +126,7 @@ impl Call {
             method,
             deadline: deadline(metadata.timeout)?,
             encoding: Encoding::Identity,
-            is_go_client: metadata.version.is_some(),
+            library: metadata.library(),
             requires_leader: metadata.requires_leader == Some(b"true"),
             version,
         };

@@ -22,17 +22,29 @@ pub(crate) enum OnEndedLogin {
     EndStream,
 }
 
+/// The gRPC libraries whose etcd clients differ in how they treat the end of a watch stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClientLibrary {
+    /// It logs in before each stream.
+    Go,
+    /// etcd3 resumes its watchers with the token that has ended, and so loses all of them.
+    Node,
+    Other,
+}
+
 impl OnEndedLogin {
     /// Decides for a gRPC stream that has just been opened. A client that comes back with the same token is refused the
     /// second time, so it can't loop.
-    pub(crate) fn of_stream(node: &Node, caller: &Caller, is_go_client: bool) -> Self {
-        // Users or roles may have changed between the Go client's login and its stream.
-        if authorization::has_current_login(node, caller) || is_go_client && authorization::has_fresh_jwt(node, caller)
-        {
-            Self::EndStream
-        } else {
-            Self::RefuseWatcher
-        }
+    pub(crate) fn of_stream(node: &Node, caller: &Caller, library: ClientLibrary) -> Self {
+        let can_recover = match library {
+            // Users or roles may have changed between its login and its stream.
+            ClientLibrary::Go => {
+                authorization::has_current_login(node, caller) || authorization::has_fresh_jwt(node, caller)
+            }
+            ClientLibrary::Node => false,
+            ClientLibrary::Other => authorization::has_current_login(node, caller),
+        };
+        if can_recover { Self::EndStream } else { Self::RefuseWatcher }
     }
 }
 

@@ -365,7 +365,7 @@ impl WatchCore {
         let header = self.header_fields.header(self.revision.0);
         // Not one notification for the whole stream: Node's etcd3 throws an exception for the id of that.
         for (watch_id, number) in stream.watchers() {
-            if !stream.full && is_synced_at(&self.watchers[&number], self.revision) {
+            if is_synced_at(&self.watchers[&number], self.revision) {
                 stream.send_progress(watch_id, header, &self.options);
             }
         }

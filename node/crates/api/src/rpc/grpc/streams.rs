@@ -273,7 +273,7 @@ pub(super) async fn watch(call: Call, messages: Messages) -> Response<ReplyBody>
     let on_ended_login = if messages.is_json() {
         OnEndedLogin::RefuseWatcher
     } else {
-        OnEndedLogin::of_stream(&node, &caller, call.is_go_client)
+        OnEndedLogin::of_stream(&node, &caller, call.library)
     };
     let abort = call.aborted();
     let client = call.client;

@@ -65,8 +65,7 @@ async fn open_websockets_count_with_their_largest_message() {
             break socket;
         }
         open.push(socket);
-        // The last one may exceed the limit.
-        assert!((open.len() - 1) * create.len() <= 128 << 20, "{} sockets are open", open.len());
+        assert!(open.len() * create.len() <= 128 << 20, "{} sockets are open", open.len());
     };
     assert_eq!(refused.close_code, Some(1011));
     member.client().put("b", &"v".repeat(1 << 20)).await.unwrap();

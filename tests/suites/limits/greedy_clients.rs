@@ -341,8 +341,8 @@ fn status(connection: &mut TcpStream) -> String {
 #[ignore = "slow"]
 async fn requests_that_do_not_end_are_evicted_for_slow_ones() {
     const FLAGS: [&str; 1] = ["--max-client-buffer-bytes=64000000"];
-    // With these flags 14 of the requests are received at a time. They make way for those that wait.
-    const REQUESTS: usize = 30;
+    // With these flags 42 of the requests are received at a time. They make way for those that wait.
+    const REQUESTS: usize = 50;
     const ENDED: usize = 16;
     let member = Member::started(&Subject::kuorum(), &FLAGS).await;
     let piece = vec![b'A'; 100_000];

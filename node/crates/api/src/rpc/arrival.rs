@@ -113,10 +113,6 @@ impl Arrival {
         poll_fn(|cx| self.poll_permission(cx)).await
     }
 
-    pub(super) fn has_claim(&self) -> bool {
-        self.claim.is_some()
-    }
-
     pub(super) fn is_granted(&self) -> bool {
         self.claim.is_some() && self.wait.is_none()
     }
@@ -131,7 +127,10 @@ impl Arrival {
         if is_waiting {
             self.hold_back()?;
         } else {
-            self.wait = None;
+            if self.wait.take().is_some() {
+                // The time to send begins now.
+                self.tick = None;
+            }
             if self.extent.expected > 0 {
                 self.credit = None;
             }
@@ -177,6 +176,8 @@ impl Arrival {
                 Observation::Waiting { is_whole: self.stage == Stage::Whole, others: claim.outcomes() }
             }
             claim => {
+                // Only a message that has outlasted a tick gets here.
+                claim.iter().for_each(Claim::count_slow);
                 let connection_received = match &self.transport {
                     Transport::Exclusive => received,
                     Transport::Http2(client) => client.received_bytes(),

@@ -33,6 +33,8 @@ const ENCODED_BYTES_MAX: usize = 256 << 20;
 const EARLY_DIVISOR: usize = 8;
 /// A connection may have sent its whole window when it learns to wait. This has room for those of about thirty.
 const EARLY_BYTES_MIN: usize = 128 << 20;
+/// The read buffers of all WebSockets.
+const BUFFER_BYTES_MAX: u32 = 128 << 20;
 
 /// The memory for an element of a list. An operation of a transaction has about 128 bytes. It is copied for its
 /// admission, decoded again by apply, and has a response.
@@ -50,6 +52,7 @@ pub struct RequestBudget {
     encoded_bytes_max: usize,
     ordinary: Arc<Semaphore>,
     long: Arc<Semaphore>,
+    buffers: Arc<Semaphore>,
 }
 
 // A lock, since all I/O workers claim from one budget. Small requests never take it.
@@ -90,7 +93,8 @@ impl RequestBudget {
         let early_bytes_max = (responses.bytes_max() / EARLY_DIVISOR).max(EARLY_BYTES_MIN);
         let ledger = Ledger::new(Limits { granted_bytes_max: encoded_bytes_max, early_bytes_max });
         let [ordinary, long] = [(); 2].map(|()| Arc::new(Semaphore::new(DECODED_BYTES_MAX as usize)));
-        Self { ledger: SharedLedger(Arc::new(Mutex::new(ledger))), encoded_bytes_max, ordinary, long }
+        let buffers = Arc::new(Semaphore::new(BUFFER_BYTES_MAX as usize));
+        Self { ledger: SharedLedger(Arc::new(Mutex::new(ledger))), encoded_bytes_max, ordinary, long, buffers }
     }
 
     pub(crate) fn account(&self, caller: &Caller, priority: Priority) -> RequestAccount {
@@ -98,8 +102,10 @@ impl RequestBudget {
         RequestAccount { ledger: self.ledger.clone(), claimant }
     }
 
-    pub(crate) fn has_room_for_low_priority(&self) -> bool {
-        self.ledger.with(|ledger| ledger.has_room_for_low_priority())
+    /// Counts the read buffer of a WebSocket. It is held for as long as the socket is open, so waiting would not help.
+    pub(crate) fn hold_buffer(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit = Arc::clone(&self.buffers).try_acquire_many_owned(permits(bytes, BUFFER_BYTES_MAX / 2));
+        permit.map_err(|_| Refusal::TooManyRequests(Limit::RequestBudget))
     }
 
     pub(crate) fn usage(&self) -> RequestUsage {
@@ -165,6 +171,11 @@ impl Claim {
     /// Notes that the message is whole, and corrects its size.
     pub(crate) fn complete(&self, bytes: usize) {
         self.ledger.with(|ledger| ledger.complete(self.id, bytes));
+    }
+
+    /// Notes that the message takes long to arrive.
+    pub(crate) fn count_slow(&self) {
+        self.ledger.with(|ledger| ledger.count_slow(self.id));
     }
 
     pub(crate) fn count_stall(&self) {

@@ -7,23 +7,22 @@ use std::task::{Context, Poll, ready};
 
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use kuorum_state::limit::Limit;
-use kuorum_state::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::OwnedSemaphorePermit;
 
 use crate::rpc::arrival::{Arrival, Extent, Transport};
 use crate::rpc::error::RpcError;
 use crate::service::Node;
 use crate::service::caller::Caller;
-use crate::service::request_budget::{Claim, Priority, RequestAccount};
+use crate::service::request_budget::{Priority, RequestAccount};
 
 /// The size of the library's read buffer, and so of one read.
 pub(super) const READ_BYTES: usize = 16 << 10;
 
 /// The connection underneath a WebSocket.
 pub(super) struct CountedSocket {
-    pub(super) connection: TokioIo<Upgraded>,
+    connection: TokioIo<Upgraded>,
     message: PartialMessage,
 }
 
@@ -41,7 +40,7 @@ struct Incoming {
     arrival: Option<Arrival>,
     /// The library's read buffer keeps the size of the largest message for as long as the socket is open.
     buffer_bytes: usize,
-    buffer_claim: Option<Claim>,
+    buffer_permit: Option<OwnedSemaphorePermit>,
     /// Why the last read has failed.
     refusal: Option<RpcError>,
 }
@@ -60,7 +59,7 @@ impl CountedSocket {
             bytes: 0,
             arrival: None,
             buffer_bytes: READ_BYTES,
-            buffer_claim: None,
+            buffer_permit: None,
             refusal: None,
         };
         Self { connection, message: PartialMessage(Arc::new(Mutex::new(incoming))) }
@@ -72,17 +71,16 @@ impl CountedSocket {
 }
 
 impl PartialMessage {
-    /// Notes that the message is whole. If it has enlarged the read buffer, its claim now stands for that.
-    pub(super) fn complete(&self) {
+    /// Notes that a message of this length is whole. Fails if it has enlarged the read buffer beyond the budget for those.
+    pub(super) fn complete(&self, bytes: usize) -> Result<(), RpcError> {
         let incoming = &mut *self.0.lock();
-        let bytes = std::mem::take(&mut incoming.bytes);
-        if let Some(claim) = incoming.arrival.take().filter(Arrival::is_granted).and_then(Arrival::into_claim)
-            && bytes > incoming.buffer_bytes
-        {
-            claim.complete(bytes);
-            incoming.buffer_claim = Some(claim);
+        incoming.bytes = 0;
+        incoming.arrival = None;
+        if bytes > incoming.buffer_bytes {
+            incoming.buffer_permit = Some(incoming.node.request_budget.hold_buffer(bytes)?);
             incoming.buffer_bytes = bytes;
         }
+        Ok(())
     }
 
     /// Subtracts the bytes of a control frame, which may arrive between the frames of a message.
@@ -118,10 +116,6 @@ impl Incoming {
             self.arrival.get_or_insert_with(|| Arrival::new(self.account.clone(), Transport::Exclusive, None));
         // The length is in the library's hands. So a message that outgrows the buffer claims the most that it may have.
         let expected = if self.bytes > self.buffer_bytes { self.message_bytes_max } else { 0 };
-        // Waiting would not help: the buffers of other WebSockets are held for good.
-        if expected > 0 && !arrival.has_claim() && !self.node.request_budget.has_room_for_low_priority() {
-            return Poll::Ready(Err(Refusal::TooManyRequests(Limit::RequestBudget).into()));
-        }
         arrival.advance(Extent { received: self.bytes, expected });
         arrival.poll_permission(cx)
     }

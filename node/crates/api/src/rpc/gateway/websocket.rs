@@ -138,18 +138,11 @@ fn close_frame(reason: &str) -> CloseFrame {
     CloseFrame { code: CloseCode::Error, reason: reason.into() }
 }
 
-/// Closes the WebSocket in the middle of a message. It discards the rest for a moment, because a client that is still
-/// writing would otherwise get a reset instead of the reason.
-async fn refuse(mut socket: WebSocket, client: &ClientState, refusal: &RpcError) -> Result<(), Error> {
+async fn refuse(socket: WebSocket, client: &ClientState, refusal: &RpcError) -> Result<(), Error> {
     if let Some(limit) = refusal.limit() {
         limit_log::report(limit, "a WebSocket message", client.address);
     }
-    let closed = async {
-        socket.close(Some(close_frame(&refusal.to_string()))).await?;
-        tokio::io::copy(&mut socket.get_mut().connection, &mut tokio::io::sink()).await?;
-        Ok(())
-    };
-    tokio::time::timeout(CLOSE_TIMEOUT, closed).await.unwrap_or(Ok(()))
+    close(socket, Some(close_frame(&refusal.to_string()))).await
 }
 
 struct WebSocketCall {
@@ -229,8 +222,10 @@ impl WebSocketCall {
                         }
                         Some(Message::Frame(_)) => {}
                     }
-                    if waiting.is_some() {
-                        partial.complete();
+                    if let Some(text) = &waiting
+                        && let Err(refusal) = partial.complete(text.len())
+                    {
+                        return refuse(socket, &self.client, &refusal).await;
                     }
                 }
             }

@@ -9,6 +9,9 @@
 //! | those whose messages are still arriving | half of that | stalled senders can't block requests that are whole |
 //! | both, for [`Priority::Low`] | half of each | strangers and waits for locks can't block the others |
 //! | both, for one connection | constants | one client's burst leaves room for all others |
+//!
+//! Senders on slow links hold their claims for long. So the first arriving message of a connection may exceed the second
+//! limit, by an *overdraft* that is taken from the room for the early bytes of waiting messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Waker;
@@ -19,8 +22,9 @@ use super::{COUNTED_BYTES_MIN, Priority};
 const CONNECTION_BYTES_MAX: usize = 16 << 20;
 /// The part of it for messages that are still arriving: twice the window of an HTTP/2 connection.
 const CONNECTION_ARRIVING_BYTES_MAX: usize = 8 << 20;
-/// Clients send a frame of each call in turn. With more calls, each would look stalled on a slow link.
-const CONNECTION_ARRIVING_MAX: usize = 32;
+/// Their number on a slow link. Clients send a frame of each call in turn, so with more, each would look stalled. Every
+/// completed message allows one more, which fills a fast link with a long round trip.
+const SLOW_LINK_ARRIVING_MAX: usize = 32;
 /// The bytes of waiting messages that a connection may always have. They cover the first window of one call.
 const CONNECTION_EARLY_BYTES_MIN: usize = 128 << 10;
 /// A connection with more is crowded.
@@ -100,6 +104,8 @@ struct Entry {
 struct Account {
     claims: usize,
     usage: Usage,
+    /// The messages that were completed since one was last found to be slow.
+    quick_completions: usize,
     early_bytes: usize,
     waiting_arriving: BTreeSet<ClaimId>,
     waiting_whole: BTreeSet<ClaimId>,
@@ -152,7 +158,9 @@ impl Ledger {
     pub(super) fn complete(&mut self, id: ClaimId, bytes: usize) {
         let entry = self.leave(id);
         if entry.is_granted && entry.stage == Stage::Arriving {
-            self.account(entry.claimant).outcomes.completed += 1;
+            let account = self.account(entry.claimant);
+            account.outcomes.completed += 1;
+            account.quick_completions += 1;
         }
         self.enter(id, Entry { bytes, stage: Stage::Whole, ..entry });
         self.grant_waiting();
@@ -168,14 +176,19 @@ impl Ledger {
         self.enter(id, Entry { early_bytes: if bytes < COUNTED_BYTES_MIN { 0 } else { bytes }, ..entry });
 
         let own_bytes = self.claimants[&claimant].early_bytes;
-        let is_full = self.early_bytes > self.limits.early_bytes_max && own_bytes > CONNECTION_EARLY_BYTES_MIN;
+        let used_bytes = self.early_bytes + self.all.bytes.saturating_sub(self.limits.granted_bytes_max);
+        let is_full = used_bytes > self.limits.early_bytes_max && own_bytes > CONNECTION_EARLY_BYTES_MIN;
         if is_full && bytes >= COUNTED_BYTES_MIN {
             Backlog::Full
-        } else if own_bytes > CROWDED_BYTES || self.early_bytes > self.limits.early_bytes_max / CROWDED_DIVISOR {
+        } else if own_bytes > CROWDED_BYTES || used_bytes > self.limits.early_bytes_max / CROWDED_DIVISOR {
             Backlog::Crowded
         } else {
             Backlog::Short
         }
+    }
+
+    pub(super) fn count_slow(&mut self, id: ClaimId) {
+        self.account(self.claims[&id].claimant).quick_completions = 0;
     }
 
     pub(super) fn count_stall(&mut self, id: ClaimId) {
@@ -214,19 +227,15 @@ impl Ledger {
     /// Whether another connection waits for the room that this arriving message takes.
     pub(super) fn is_in_the_way(&self, id: ClaimId) -> bool {
         let own = self.claims[&id].claimant;
-        let is_short_for_all = self.all.arriving_bytes >= self.limits.granted_bytes_max / 2;
         let is_short_for_low =
             own.priority == Priority::Low && self.low.arriving_bytes >= self.limits.granted_bytes_max / 4;
         self.queued.iter().any(|other| {
             let account = &self.claimants[other];
             let is_ready = !account.waiting_arriving.is_empty() && account.has_share_for(Stage::Arriving);
+            let is_short_for_all = self.all.arriving_bytes >= self.arriving_bytes_max(account);
             let is_short = is_short_for_all || is_short_for_low && other.priority == Priority::Low;
             other.connection != own.connection && is_ready && is_short
         })
-    }
-
-    pub(super) fn has_room_for_low_priority(&self) -> bool {
-        self.low.bytes < self.limits.granted_bytes_max / 2
     }
 
     pub(super) fn granted_bytes(&self) -> usize {
@@ -268,10 +277,17 @@ impl Ledger {
     }
 
     fn has_room(&self, claimant: Claimant, stage: Stage) -> bool {
-        let bytes_max = self.limits.granted_bytes_max;
-        self.all.is_within(bytes_max, bytes_max / 2, stage)
+        let (account, bytes_max) = (&self.claimants[&claimant], self.limits.granted_bytes_max);
+        let overdraft_bytes = self.all.arriving_bytes.saturating_sub(bytes_max / 2);
+        self.all.is_within(bytes_max + overdraft_bytes, self.arriving_bytes_max(account), stage)
             && (claimant.priority == Priority::Normal || self.low.is_within(bytes_max / 2, bytes_max / 4, stage))
-            && self.claimants[&claimant].has_share_for(stage)
+            && account.has_share_for(stage)
+    }
+
+    /// The limit on the arriving messages of all connections, for another one of this connection.
+    fn arriving_bytes_max(&self, account: &Account) -> usize {
+        let overdraft_bytes = if account.usage.arriving == 0 { self.limits.early_bytes_max / 2 } else { 0 };
+        self.limits.granted_bytes_max / 2 + overdraft_bytes
     }
 
     fn grant(&mut self, id: ClaimId) {
@@ -338,7 +354,7 @@ impl Ledger {
 impl Account {
     fn has_share_for(&self, stage: Stage) -> bool {
         self.usage.is_within(CONNECTION_BYTES_MAX, CONNECTION_ARRIVING_BYTES_MAX, stage)
-            && (stage == Stage::Whole || self.usage.arriving < CONNECTION_ARRIVING_MAX)
+            && (stage == Stage::Whole || self.usage.arriving < SLOW_LINK_ARRIVING_MAX + self.quick_completions)
     }
 
     fn queue(&mut self, stage: Stage) -> &mut BTreeSet<ClaimId> {
@@ -379,6 +395,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
     const BUDGET: usize = 64 * MIB;
+    const OVERDRAFT: usize = BUDGET / 2;
 
     fn ledger() -> Ledger {
         Ledger::new(Limits { granted_bytes_max: BUDGET, early_bytes_max: BUDGET })
@@ -409,13 +426,38 @@ mod tests {
     fn stalled_senders_block_no_whole_request_and_delay_a_newcomer_by_one_round() {
         let mut ledger = ledger();
         let stalled: Vec<ClaimId> = (0..500).map(|number| ledger.claim(normal(number), MIB, Stage::Arriving)).collect();
-        assert_eq!(ledger.granted_bytes(), BUDGET / 2);
+        assert_eq!(ledger.granted_bytes(), BUDGET / 2 + OVERDRAFT);
         assert!(burst(&mut ledger, normal(500), 1, Stage::Whole).1.is_empty());
         let newcomer = ledger.claim(normal(501), MIB, Stage::Arriving);
         assert!(!ledger.is_granted(newcomer) && ledger.is_in_the_way(stalled[0]));
         ledger.release(stalled[0]);
         ledger.release(stalled[1]);
-        assert!(ledger.is_granted(newcomer) && ledger.is_granted(stalled[32]));
+        assert!(ledger.is_granted(newcomer) && ledger.is_granted(stalled[64]));
+    }
+
+    #[test]
+    fn bursts_on_slow_links_leave_room_for_the_first_message_of_others() {
+        let mut ledger = ledger();
+        for connection in 0..20 {
+            burst(&mut ledger, normal(connection), 100, Stage::Arriving);
+        }
+        assert_eq!(burst(&mut ledger, normal(20), 2, Stage::Arriving).0.len(), 1);
+    }
+
+    #[test]
+    fn more_messages_arrive_at_once_until_one_is_slow() {
+        let mut ledger = ledger();
+        let ids: Vec<ClaimId> = (0..500).map(|_| ledger.claim(normal(1), 20_000, Stage::Arriving)).collect();
+        let finish = |ledger: &mut Ledger, ids: &[ClaimId]| {
+            for id in ids {
+                ledger.complete(*id, 20_000);
+                ledger.release(*id);
+            }
+            ledger.all.arriving
+        };
+        assert_eq!([finish(&mut ledger, &ids[..32]), finish(&mut ledger, &ids[32..96])], [64, 128]);
+        ledger.count_slow(ids[96]);
+        assert_eq!(finish(&mut ledger, &ids[96..136]), 88);
     }
 
     #[test]
@@ -425,7 +467,6 @@ mod tests {
             burst(&mut ledger, Claimant { connection, priority: Priority::Low }, 20, Stage::Whole);
         }
         assert_eq!(ledger.granted_bytes(), BUDGET / 2);
-        assert!(!ledger.has_room_for_low_priority());
         assert!(burst(&mut ledger, normal(0), 16, Stage::Whole).1.is_empty());
     }
 
@@ -447,7 +488,7 @@ mod tests {
     fn random_clients_stay_within_the_budget_and_never_deadlock() {
         for seed in kuorum_base::seed::range(0..50) {
             let (mut random, mut ledger) = (StdRng::seed_from_u64(seed), ledger());
-            let connections = random.random_range(1..40);
+            let connections = random.random_range(1..100);
             let mut open: Vec<ClaimId> = Vec::new();
             for step in 0.. {
                 if step < 1_000 && random.random_bool(0.7) {
@@ -467,7 +508,7 @@ mod tests {
                         (false, _, _) => _ = ledger.set_early_bytes(id, random.random_range(0..=64 << 10)),
                     }
                 }
-                assert!(ledger.granted_bytes() < BUDGET + 2 * MIB, "seed {seed}");
+                assert!(ledger.granted_bytes() < BUDGET + OVERDRAFT + 4 * MIB, "seed {seed}");
                 assert_eq!(ledger.next_turn(), None, "seed {seed}: a claim waits for room that is there");
             }
             assert_eq!((ledger.all, ledger.low), (Usage::default(), Usage::default()));

@@ -129,6 +129,20 @@ impl Wire {
 
     /// Starts a call with one message. Closes it at once if `unary` is set, and otherwise leaves it open.
     pub fn call(&mut self, path: &'static str, message: &[u8], unary: bool) -> u32 {
+        let stream = self.open(path, unary);
+        self.send(stream, message, unary);
+        stream
+    }
+
+    /// Starts a call, and sends only the header of a message with this length.
+    pub fn begin_message(&mut self, path: &'static str, length: u32) {
+        let stream = self.open(path, true);
+        let header = [&[0][..], &length.to_be_bytes()].concat();
+        self.waiting.push_back(Unsent { stream, bytes: header.into(), ends_call: false });
+        self.send_waiting();
+    }
+
+    fn open(&mut self, path: &'static str, unary: bool) -> u32 {
         let stream = self.next_stream;
         self.next_stream += 2;
         let mut block = self.header_block(path);
@@ -142,7 +156,6 @@ impl Wire {
         }
         self.frame(HEADERS, END_HEADERS, stream, &block);
         self.calls.insert(stream, Partial::default());
-        self.send(stream, message, unary);
         stream
     }
 

@@ -1,16 +1,20 @@
 //! Ordinary clients that send far more at once than the member can hold. They wait, and nothing fails.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use kuorum_tests::client::Client;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::hang::{self, HANG_TIMEOUT};
 use kuorum_tests::http1::Answer;
-use kuorum_tests::kv;
+use kuorum_tests::http2::Wire;
 use kuorum_tests::member::{LONG_REQUEST_TIMEOUT, Member};
 use kuorum_tests::plugin_command::metric_sum;
 use kuorum_tests::process::{Process, peak_bytes};
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 use tonic::Status;
 
 /// The buffer of a member with 512 MiB of memory. Its request budget is 64 MiB.
@@ -94,4 +98,23 @@ async fn open_watches_do_not_keep_a_client_from_starting_another_call() {
         let watch = hang::timeout(HANG_TIMEOUT, client.open_watch(kv::watch("quiet", ""))).await;
         watches.push(watch.expect("the limit on streams grows"));
     }
+}
+
+#[tokio::test]
+async fn a_request_that_waits_when_the_member_stops_may_be_repeated() {
+    // RST_STREAM for stream 11, with the code REFUSED_STREAM.
+    const REFUSED: [u8; 13] = [0, 0, 4, 3, 0, 0, 0, 0, 11, 0, 0, 0, 7];
+    let mut member = Member::started(&Subject::kuorum(), &[]).await;
+    // Five requests of 2 MB use up the connection's share. Only their beginnings are sent.
+    let mut wire = Wire::new("member");
+    for _ in 0..6 {
+        wire.begin_message("/etcdserverpb.KV/Put", 2_000_000);
+    }
+    let mut connection = TcpStream::connect(member.endpoint()).unwrap();
+    connection.write_all(&wire.out).unwrap();
+    eventually!(metric_sum(&member, "kuorum_request_budget_waiting") == 1.0, "no request waits");
+    member.stop();
+    let mut answer = Vec::new();
+    connection.read_to_end(&mut answer).unwrap();
+    assert!(answer.windows(REFUSED.len()).any(|frame| frame == REFUSED), "{answer:?}");
 }

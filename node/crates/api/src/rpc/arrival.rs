@@ -147,6 +147,9 @@ impl Arrival {
     /// Counts what has arrived of a waiting message, and slows its connection down if that is much.
     fn hold_back(&mut self) -> Result<(), RpcError> {
         let claim = self.claim.as_ref().expect("a message waits only for a claim");
+        if claim.is_futile() {
+            return Err(RpcError::StoppedBeforeRequest);
+        }
         let wait = self.wait.get_or_insert_with(|| {
             self.watchdog.begin_to_wait(claim.outcomes());
             match &self.transport {

@@ -42,6 +42,8 @@ pub(crate) enum RpcError {
     Stalled,
     /// The same for a shorter time, while others waited for the memory of that message.
     StalledInTheWay,
+    /// The member stops while the request waits for its memory. So nothing of it was done.
+    StoppedBeforeRequest,
     /// A unary call without its message.
     NoMessage,
     /// A unary request does not decode as the method's type.
@@ -124,6 +126,7 @@ impl RpcError {
             Self::InvalidClientVersion => Status::invalid_argument("etcdserver: invalid client api version"),
             Self::DeadlineExceeded | Self::Stalled => Status::deadline_exceeded("context deadline exceeded"),
             Self::StalledInTheWay => Self::Refused(Refusal::BudgetExhausted).status(),
+            Self::StoppedBeforeRequest => Self::Refused(Refusal::Stopped).status(),
             Self::Canceled => Status::cancelled("context canceled"),
             Self::Refused(refusal) => {
                 let (code, text) = errors::describe(refusal);

@@ -240,7 +240,11 @@ where
             }
             Err(error) => {
                 let status = recorder.fail(&error);
-                (reply::refused(&status), status.code())
+                let mut response = reply::refused(&status);
+                if matches!(error, RpcError::StoppedBeforeRequest) {
+                    response.extensions_mut().insert(reply::Unprocessed);
+                }
+                (response, status.code())
             }
         };
         let took = begun.elapsed();

@@ -181,6 +181,10 @@ impl Exchange {
         let Stage::Head(response, sender) = &mut self.stage else { return Poll::Ready(Ok(false)) };
         let (mut head, body) = ready!(response.as_mut().poll(cx)).into_parts();
         let is_empty = body.is_end_stream();
+        if is_empty && head.extensions.get::<reply::Unprocessed>().is_some() {
+            sender.send_reset(Reason::REFUSED_STREAM);
+            return Poll::Ready(Ok(true));
+        }
         if let Some(length) = body.size_hint().exact().filter(|_| !is_empty) {
             head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
         }

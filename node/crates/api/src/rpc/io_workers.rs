@@ -54,6 +54,7 @@ pub struct ApiServer {
     acceptor: JoinHandle<()>,
     workers: Vec<JoinHandle<()>>,
     audit: Option<AuditLog>,
+    node: Arc<Node>,
 }
 
 /// Serves peers and metrics, and clients after [`ClientOpener::open`]. It starts one I/O worker for each
@@ -110,7 +111,7 @@ pub fn serve(
     let acceptor = std::thread::Builder::new()
         .name("accept".into())
         .spawn(move || accept_all(bound, pending_connections, &queues, stop, opened))?;
-    Ok((ApiServer { stopping, acceptor, workers: threads, audit }, opener))
+    Ok((ApiServer { stopping, acceptor, workers: threads, audit, node: api.node }, opener))
 }
 
 fn console_urls(bound: &BoundListeners) -> io::Result<Vec<String>> {
@@ -169,6 +170,8 @@ impl ApiServer {
     /// Ends open streams, gives calls in flight a grace period, and closes every connection.
     pub fn stop(self) {
         self.stopping.send_replace(true);
+        // After that signal, so that a client gets GOAWAY first, and repeats its calls at another member.
+        self.node.request_budget.close();
         for thread in std::iter::once(self.acceptor).chain(self.workers) {
             thread.join().expect("a panic on an API thread ends the process");
         }

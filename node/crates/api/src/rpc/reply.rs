@@ -168,6 +168,11 @@ pub(crate) fn refused(status: &Status) -> Response<ReplyBody> {
     response
 }
 
+/// Marks the refusal of a call that had no effect. Over HTTP/2 its stream is reset with REFUSED_STREAM instead, on which
+/// gRPC libraries repeat the call by themselves, even a write.
+#[derive(Clone)]
+pub(crate) struct Unprocessed;
+
 /// Refuses a request that is not gRPC at all, as grpc-go does.
 pub(crate) fn not_grpc(code: StatusCode, status: &Status) -> Response<ReplyBody> {
     let mut response = refused(status);

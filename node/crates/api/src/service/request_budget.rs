@@ -108,6 +108,11 @@ impl RequestBudget {
         permit.map_err(|_| Refusal::TooManyRequests(Limit::RequestBudget))
     }
 
+    /// Ends all waits, because the member stops.
+    pub(crate) fn close(&self) {
+        self.ledger.with(Ledger::close);
+    }
+
     pub(crate) fn usage(&self) -> RequestUsage {
         let bytes_max = self.encoded_bytes_max;
         self.ledger.with(|ledger| RequestUsage { bytes: ledger.granted_bytes(), bytes_max, waiting: ledger.waiting() })
@@ -158,6 +163,11 @@ impl Claim {
             });
         }
         if self.is_granted { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Whether the member stops, so that waiting is of no use.
+    pub(crate) fn is_futile(&self) -> bool {
+        self.ledger.with(|ledger| ledger.is_closed())
     }
 
     /// Notes how much of the message has arrived. That matters only while the claim waits.

@@ -87,6 +87,7 @@ pub(super) struct Ledger {
     sequence: u64,
     /// Whether the next turn is that of the newest claimant.
     is_newest_next: bool,
+    is_closed: bool,
     /// The tasks of the claims that were granted since the last [`Ledger::take_woken`].
     woken: Vec<Waker>,
 }
@@ -136,6 +137,7 @@ impl Ledger {
             waiting: 0,
             sequence: 0,
             is_newest_next: false,
+            is_closed: false,
             woken: Vec::new(),
         }
     }
@@ -214,6 +216,16 @@ impl Ledger {
     /// Names the task to wake when a claim is granted.
     pub(super) fn set_task(&mut self, id: ClaimId, task: &Waker) {
         self.claims.get_mut(&id).expect("a claim is in the ledger until it is released").task = Some(task.clone());
+    }
+
+    /// Wakes the tasks of all waiting claims, which then find the ledger closed.
+    pub(super) fn close(&mut self) {
+        self.is_closed = true;
+        self.woken.extend(self.claims.values_mut().filter_map(|entry| entry.task.take()));
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
     }
 
     pub(super) fn take_woken(&mut self) -> Vec<Waker> {

@@ -138,10 +138,14 @@ fn close_frame(reason: &str) -> CloseFrame {
     CloseFrame { code: CloseCode::Error, reason: reason.into() }
 }
 
-async fn refuse(socket: WebSocket, client: &ClientState, refusal: &RpcError) -> Result<(), Error> {
+fn report(client: &ClientState, refusal: &RpcError) {
     if let Some(limit) = refusal.limit() {
         limit_log::report(limit, "a WebSocket message", client.address);
     }
+}
+
+async fn refuse(socket: WebSocket, client: &ClientState, refusal: &RpcError) -> Result<(), Error> {
+    report(client, refusal);
     close(socket, Some(close_frame(&refusal.to_string()))).await
 }
 
@@ -198,8 +202,11 @@ impl WebSocketCall {
                     };
                     tokio::select! {
                         sent = sent => sent?,
-                        // A partial inbound message can time out while this send is blocked.
-                        _ = partial.refused() => return Ok(()),
+                        // A partial inbound message can time out while this send is blocked. No Close frame can follow.
+                        refusal = partial.refused() => {
+                            report(&self.client, &refusal);
+                            return Ok(());
+                        }
                     }
                 }
                 // Backpressure: nothing more is read until the call has taken the pending message.

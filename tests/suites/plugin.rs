@@ -14,6 +14,7 @@ mod empty_files;
 mod export;
 mod failing_policies;
 mod faulty_plugins;
+mod full_store;
 mod golden;
 mod guard_enforcement;
 mod joining_members;

@@ -41,7 +41,7 @@ pub(crate) fn greet(member: &Member, cluster: u64, from: u64, to: u64, url: &str
     let mut hello = vec![2, 0, 0];
     hello.extend([cluster, from, to, 0].iter().flat_map(|number| number.to_le_bytes()));
     // One comma for each feature level that the caller knows.
-    hello.extend(format!(",,,,,,,,,,,,{url}").as_bytes());
+    hello.extend(format!(",,,,,,,,,,,,,{url}").as_bytes());
     connection.write_all(&[b"kuorum\0\x01", &frame(HELLO, &hello)[..]].concat()).unwrap();
     let mut answer = [0; 9];
     connection.read_exact(&mut answer).unwrap();

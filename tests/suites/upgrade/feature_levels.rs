@@ -73,17 +73,17 @@ fn refuses(member: &mut Member, flags: &[&str], words: &str) {
 async fn a_new_or_restored_member_serves_at_the_highest_level_and_names_its_build() {
     let member = Member::started(&Subject::kuorum(), &[]).await;
     let status = upgrade(&member, "status").json();
-    assert_eq!((&status["level"], &status["can_finalize"], is_fenced(&member)), (&json!(12), &json!(false), true));
-    assert_eq!(upgrade(&member, "finalize").json(), json!({ "previous_level": 12, "level": 12 }));
+    assert_eq!((&status["level"], &status["can_finalize"], is_fenced(&member)), (&json!(13), &json!(false), true));
+    assert_eq!(upgrade(&member, "finalize").json(), json!({ "previous_level": 13, "level": 13 }));
     let commit = status["members"][0]["commit"].as_str().unwrap();
     assert!(run_with(&[], &["--version"]).out.contains(&format!("\nGit SHA: {commit}\n")));
     assert!(member.log().contains(&format!("\"git-sha\":\"{commit}\"")));
     let metrics = kuorum_tests::plugin_command::metrics(&member);
-    assert!(metrics.contains(&format!("commit=\"{commit}\"")) && metrics.contains("\nkuorum_feature_level 12\n"));
+    assert!(metrics.contains(&format!("commit=\"{commit}\"")) && metrics.contains("\nkuorum_feature_level 13\n"));
 
     let file = member.home().join("snapshot.db").display().to_string();
     assert!(etcdctl(&member.endpoint(), &["snapshot", "save", &file]).success);
-    for (flags, level) in [(&[][..], 12), (&["--max-feature-level=1"], 1), (&[OLD], 0)] {
+    for (flags, level) in [(&[][..], 13), (&["--max-feature-level=1"], 1), (&[OLD], 0)] {
         let restore = format!("--restore-from={file}");
         let restored = Member::started(&Subject::kuorum(), &[&[restore.as_str()], flags].concat()).await;
         assert_eq!(upgrade(&restored, "status").json()["level"], level);
@@ -113,7 +113,7 @@ async fn a_takeover_at_level_0_stays_there_until_root_finalizes() {
     }
     assert!(run("reader:secret", "finalize").refusal().contains("permission denied"));
     assert!(!is_fenced(&member) && !member.log().contains("not a valid command"));
-    assert_eq!(run("root:secret", "finalize").json(), json!({ "previous_level": 0, "level": 12 }));
+    assert_eq!(run("root:secret", "finalize").json(), json!({ "previous_level": 0, "level": 13 }));
     assert!(is_fenced(&member));
 }
 
@@ -143,10 +143,10 @@ async fn finalizing_waits_for_every_member_and_then_keeps_old_builds_out() {
     cluster.kill();
     cluster.start().await;
     assert!(reports(&cluster.members[0], &[0, 0, 0])["next"].as_str().unwrap().contains("interrupted"));
-    assert_eq!(upgrade(&cluster.members[1], "finalize").json(), json!({ "previous_level": 0, "level": 12 }));
-    reports(&cluster.members[2], &[12, 12, 12]);
+    assert_eq!(upgrade(&cluster.members[1], "finalize").json(), json!({ "previous_level": 0, "level": 13 }));
+    reports(&cluster.members[2], &[13, 13, 13]);
 
-    refuses(&mut cluster.members[2], &[OLD], "needs feature level 12");
+    refuses(&mut cluster.members[2], &[OLD], "needs feature level 13");
     let newer = cluster.members[2].data_dir().join("member/lock/level-99");
     std::fs::write(&newer, "").unwrap();
     refuses(&mut cluster.members[2], &[], "needs feature level 99");
@@ -154,7 +154,7 @@ async fn finalizing_waits_for_every_member_and_then_keeps_old_builds_out() {
     cluster.kill();
     restart(&mut cluster.members[2], &["--force-new-cluster"]);
     assert_eq!(get(&mut cluster.members[2].ready().await, "k", false).await.unwrap(), "mixed");
-    reports(&cluster.members[2], &[12]);
+    reports(&cluster.members[2], &[13]);
 }
 
 #[tokio::test]
@@ -165,18 +165,18 @@ async fn the_last_founder_raises_the_level_and_later_members_are_fenced() {
     cluster.members[0].ready().await;
     assert!(!is_fenced(&cluster.members[0]));
     cluster.members[2].start();
-    reports(&cluster.members[0], &[12, 12, 12]);
+    reports(&cluster.members[0], &[13, 13, 13]);
 
     let joining = cluster.joining(&Subject::kuorum(), &[OLD]);
     let add = pb::MemberAddRequest { peer_ur_ls: vec![cluster.members[joining].peer_url()], is_learner: true };
     cluster.client(0).cluster.member_add(add).await.unwrap();
     cluster.members[joining].start();
     for number in [0, joining] {
-        cluster.members[number].wait_for_log("knows feature levels up to 0, and the cluster is finalized at level 12");
+        cluster.members[number].wait_for_log("knows feature levels up to 0, and the cluster is finalized at level 13");
     }
     assert!(!is_fenced(&cluster.members[joining]));
     restart(&mut cluster.members[joining], &[]);
-    reports(&cluster.members[0], &[12, 12, 12, 12]);
+    reports(&cluster.members[0], &[13, 13, 13, 13]);
     assert!(is_fenced(&cluster.members[joining]));
 
     cluster.members[joining].kill();

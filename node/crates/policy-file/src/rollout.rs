@@ -33,8 +33,8 @@ const CHANGED_AFTER_STEPS: &str = "somebody changed the policies meanwhile: your
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
-const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes and new revisions are refused; \
-    if it stays although there is space, run `etcdctl alarm disarm`";
+const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes are refused; once there is space again, \
+    run `etcdctl alarm disarm`";
 
 /// The longest time that a member lets `load` wait.
 const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -74,6 +74,9 @@ impl RolloutFlags {
             Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
             None if state.is_full => {
                 output::say(ALARM_RAISED);
+                if let Err(too_low) = state.level().require(Feature::CorrectionsWhenFull) {
+                    output::say(&format!("warning: {too_low}"));
+                }
                 Ok(state)
             }
             None => Ok(state),

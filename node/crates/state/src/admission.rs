@@ -30,7 +30,7 @@ use crate::cluster::{Level, MemberChange, MemberId, VersionChange};
 use crate::command::{self, AdmissionStamp, Command};
 use crate::lease::{LeaseId, TTL_SECONDS_MAX};
 use crate::policy::epoch::PolicyEpoch;
-use crate::policy::plugins::PluginRegistry;
+use crate::policy::plugins::{self, PluginRegistry};
 use crate::policy::quota::Quota;
 use crate::refusal::Refusal;
 
@@ -262,11 +262,13 @@ impl Admitter {
     /// names the operator who requests it, and is `None` if a member does.
     ///
     /// # Errors
-    /// Returns `NoSpace` when a chunk of a component would make the store exceed its quota.
+    /// Returns `NoSpace` when a chunk of a large component would make the store exceed its quota.
     pub fn plugin(&self, change: plugin_command::Change, note: Option<PluginChange>) -> Result<Admitted, Refusal> {
         if let plugin_command::Change::Chunk(chunk) = &change {
             let cost_bytes = chunk.data.len() as u64;
-            self.check_space(cost_bytes)?;
+            if !plugins::is_small(chunk.component_bytes) {
+                self.check_space(cost_bytes)?;
+            }
             self.free_space.reserve(cost_bytes);
         }
         // Changes of plugins have their own bounds. --max-request-bytes is for clients' keys and values.

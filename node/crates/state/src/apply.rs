@@ -530,7 +530,7 @@ impl Applier {
         let needs_space = match command {
             Command::Put(_) | Command::LeaseGrant(_) => true,
             Command::Txn(request) => space::txn_cost(request) > 0,
-            Command::Plugin(change) => plugin::needs_space(change),
+            Command::Plugin(change) => plugin::needs_space(change, self.members.level()),
             Command::DeleteRange(_)
             | Command::Compact(_)
             | Command::LeaseRevoke(_)

@@ -6,15 +6,19 @@ use kuorum_store::mvcc::Store;
 use kuorum_store::storage::StorageError;
 
 use super::{Applier, ApplyError, Reply};
+use crate::cluster::{Feature, Level};
 use crate::policy::epoch;
 use crate::policy::plugins::{self, COMPONENTS_KEY, PLUGIN_PREFIX, RegistryState};
 use crate::refusal::Refusal;
 
-/// Whether a command grows the store. Other commands work under NOSPACE, so that an operator can recover.
-pub(super) fn needs_space(command: &PluginCommand) -> bool {
+/// Returns true if NOSPACE refuses a command. A policy may have filled the store, so whatever an operator needs to
+/// correct one is accepted: the number of revisions is bounded, and so is their size.
+pub(super) fn needs_space(command: &PluginCommand, level: Level) -> bool {
     use plugin_command::Change;
-    match command.change {
-        Some(Change::Chunk(_) | Change::Load(_) | Change::RevocableLoad(_)) => true,
+    let allows_corrections = level.require(Feature::CorrectionsWhenFull).is_ok();
+    match &command.change {
+        Some(Change::Chunk(chunk)) => !allows_corrections || !plugins::is_small(chunk.component_bytes),
+        Some(Change::Load(_) | Change::RevocableLoad(_)) => !allows_corrections,
         Some(
             Change::Acknowledge(_)
             | Change::SetMode(_)

@@ -73,6 +73,8 @@ pub enum Feature {
     MediumValues,
     /// The catalog of backups has the cluster's history record.
     HistoryRecord,
+    /// Apply accepts a plugin revision and a small component under NOSPACE. An older build would refuse the entry.
+    CorrectionsWhenFull,
 }
 
 impl Feature {
@@ -112,6 +114,7 @@ impl Feature {
             Self::ReplacedPolicies => (Level(10), "holding the history after a change of the compaction policy"),
             Self::MediumValues => (Level(11), "a store with medium values in value files"),
             Self::HistoryRecord => (Level(12), "a replicated history ID"),
+            Self::CorrectionsWhenFull => (Level(13), "a new plugin revision under NOSPACE"),
         }
     }
 }
@@ -128,7 +131,7 @@ pub enum LevelError {
 
 impl Level {
     /// The highest level that this build knows.
-    pub const MAX: Self = Self(12);
+    pub const MAX: Self = Self(13);
 
     /// The gate of every feature. Call it on the cluster's level before anything of the feature is written or sent.
     ///

@@ -58,6 +58,8 @@ pub(crate) const UNUSED_COMPONENTS_MAX: usize = 4;
 /// Bytes of each chunk of a component but the last. A chunk is one Raft entry, small enough that concurrent writes wait
 /// only a millisecond or two.
 pub const CHUNK_BYTES: usize = 256 << 10;
+/// The largest component that a full store accepts. It is enough for any script that people write.
+pub const SMALL_COMPONENT_BYTES_MAX: u64 = 256 << 10;
 pub const CONFIG_BYTES_MAX: usize = 64 << 10;
 /// Prefixes that one revision may be granted to read.
 pub(crate) const GRANTS_MAX: usize = 64;
@@ -164,6 +166,11 @@ impl RegistryState {
         let complete = |component: &&PluginComponent| component.sha256 == sha256 && is_complete(component);
         self.components.iter().find(complete).map(|component| component.bytes)
     }
+}
+
+/// Returns true if a component of this size is stored even beyond the quota, and under NOSPACE.
+pub fn is_small(component_bytes: u64) -> bool {
+    component_bytes <= SMALL_COMPONENT_BYTES_MAX
 }
 
 /// Every stored revision of a plugin, with the plugin's name.

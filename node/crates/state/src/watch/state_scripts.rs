@@ -487,6 +487,12 @@ impl Runner for ScriptRunner {
                 self.plugin(&command.name, &args)
             }
             "plugins" => self.show_plugins(),
+            "finalize" => {
+                let level = u32::try_from(args.number(0).unwrap_or(0))?;
+                let confirmed = members().list().iter().map(|member| member.id.0).collect();
+                let command = kuorum_proto::kuorum::v1::LevelCommand { level, confirmed };
+                self.apply(command::Command::Level(Box::new(command)))
+            }
             "decide" => self.decide(&args),
             "resize" => {
                 let change =

@@ -12,7 +12,9 @@ use kuorum_proto::kuorum::v1::plugin_upload_request::Part;
 use kuorum_proto::kuorum::v1::{
     PluginChunk, PluginLoadRequest, PluginTrialResponse, PluginUploadBegin, PluginUploadRequest, PluginUploadResponse,
 };
-use kuorum_state::policy::plugins::{CHUNK_BYTES, COMPONENT_BYTES_MAX, PluginChangeError};
+use kuorum_state::policy::plugins::{
+    self, CHUNK_BYTES, COMPONENT_BYTES_MAX, PluginChangeError, SMALL_COMPONENT_BYTES_MAX,
+};
 use kuorum_state::refusal::Refusal;
 use sha2::{Digest as _, Sha256};
 
@@ -76,12 +78,13 @@ impl ComponentUpload {
         // The component may have been removed through another member.
         authorization::confirm_root(&node, &caller).await?;
         let was_there = component_bytes == 0 || node.plugins.has_component(&sha256);
-        let needs_space = is_stored && !was_there;
+        let needs_space = is_stored && !was_there && !plugins::is_small(component_bytes);
         let (db_bytes, quota_bytes) = node.admitter.space();
         if needs_space && quota_bytes > 0 && db_bytes + component_bytes > quota_bytes {
             // A partial upload would raise the NOSPACE alarm, which stops all writes.
             return Err(Refusal::Invalid(format!(
-                "the component has {component_bytes} bytes, and {} are left below the quota",
+                "the component has {component_bytes} bytes, and {} are left below the quota; a full store accepts \
+                 only a new configuration, or a component of up to {SMALL_COMPONENT_BYTES_MAX} bytes",
                 quota_bytes.saturating_sub(db_bytes)
             )));
         }

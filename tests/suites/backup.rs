@@ -7,6 +7,7 @@ mod copy_command;
 mod failing_targets;
 pub(crate) mod histories;
 mod history_id;
+mod mass_deletion;
 mod object_lock;
 mod replaced_target;
 pub(crate) mod restore_points;

@@ -194,6 +194,13 @@ groups:
         annotations:
           summary: "The backup target has earlier backups whose writes the cluster may lack: see kuorum status"
           runbook_url: node/docs/troubleshooting.md#earlier-history
+      - alert: KuorumBackupDeletion
+        expr: max without (instance, pod) (kuorum_problem{code="backup-deletion"}) > 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "Many backups will be deleted within a day: kuorum status says how to stop that"
+          runbook_url: node/docs/troubleshooting.md#backup-deletion
       - alert: KuorumBackupShared
         expr: max without (instance, pod) (kuorum_problem{code="backup-shared"}) > 1
         labels:

@@ -35,8 +35,8 @@ pub(super) enum BackupCommand {
         /// have. The member then stops reporting that.
         #[arg(long)]
         accept_loss: bool,
-        /// Let the current backup schedule delete the backups that were kept under an earlier schedule. `backup list`
-        /// counts them.
+        /// Delete the held backups now: a mass deletion that waits, and the backups that an earlier schedule has kept.
+        /// `backup list` counts them.
         #[arg(long)]
         accept_retention: bool,
         #[command(flatten)]

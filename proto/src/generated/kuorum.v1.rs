@@ -7,7 +7,7 @@ pub struct BackupTakeRequest {
     /// Stop reporting the backups that the target has lost.
     #[prost(bool, tag = "2")]
     pub accept_loss: bool,
-    /// Let the present schedule delete the backups that an earlier one has kept.
+    /// Delete the held backups now.
     #[prost(bool, tag = "3")]
     pub accept_retention: bool,
     /// Take a full backup that says that this cluster replaces the earlier histories in its target.
@@ -83,7 +83,7 @@ pub struct BackupListResponse {
     /// Absent if the member takes no backups.
     #[prost(message, optional, tag = "7")]
     pub target: ::core::option::Option<BackupTarget>,
-    /// The backups that the present schedule would delete, and that an earlier one has kept.
+    /// The backups that the schedule would delete, and that are held: a mass deletion, or what an earlier schedule has kept.
     #[prost(uint32, tag = "8")]
     pub held: u32,
     /// Absent if no piece follows the newest backup.
@@ -95,6 +95,9 @@ pub struct BackupListResponse {
     /// This cluster, and then its parent, that one's parent, and so on. Empty from older builds.
     #[prost(message, repeated, tag = "11")]
     pub lineage: ::prost::alloc::vec::Vec<BackupCluster>,
+    /// Present while a mass deletion waits. Its backups are counted in `held`.
+    #[prost(message, optional, tag = "12")]
+    pub mass_deletion: ::core::option::Option<MassDeletion>,
 }
 impl ::prost::Name for BackupListResponse {
     const NAME: &'static str = "BackupListResponse";
@@ -104,6 +107,34 @@ impl ::prost::Name for BackupListResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.BackupListResponse".into()
+    }
+}
+/// A deletion of many backups, which waits for a day.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MassDeletion {
+    #[prost(uint32, tag = "1")]
+    pub backups: u32,
+    /// The full backups among them.
+    #[prost(uint32, tag = "2")]
+    pub full_backups: u32,
+    /// The Unix time at which the deletion begins, if the schedule still asks for it.
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    /// The schedule plugin that asks for it. Empty if --backup-keep does.
+    #[prost(string, tag = "4")]
+    pub plugin: ::prost::alloc::string::String,
+    /// Whether that plugin has a previous revision.
+    #[prost(bool, tag = "5")]
+    pub can_roll_back: bool,
+}
+impl ::prost::Name for MassDeletion {
+    const NAME: &'static str = "MassDeletion";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.MassDeletion".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.MassDeletion".into()
     }
 }
 /// The backups of one cluster in a target, from a founding, a restore or a forced start on.
@@ -2113,7 +2144,7 @@ pub struct PluginTrialPlan {
     pub text: ::prost::alloc::string::String,
     #[prost(int64, optional, tag = "3")]
     pub compact_to: ::core::option::Option<i64>,
-    /// The ids of backups. Those that an earlier schedule has kept wait for an operator's consent.
+    /// The ids of backups. The first deletion of a new schedule waits for a day.
     #[prost(string, repeated, tag = "4")]
     pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "5")]
@@ -5503,6 +5534,9 @@ pub struct BackupReport {
     /// Why a former target lacks the marker that names the present one. Empty if none does.
     #[prost(string, tag = "26")]
     pub unmarked_target: ::prost::alloc::string::String,
+    /// As in BackupListResponse.
+    #[prost(message, optional, tag = "27")]
+    pub mass_deletion: ::core::option::Option<MassDeletion>,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

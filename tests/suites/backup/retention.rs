@@ -28,7 +28,7 @@ pub(crate) fn files(dir: &Path) -> BTreeSet<String> {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn what_a_schedule_has_kept_outlasts_it_and_a_restart_until_the_operator_agrees() {
+async fn what_a_schedule_has_kept_outlasts_it_and_a_restart_and_goes_when_the_operator_agrees() {
     for level in ["--max-feature-level=3", "--max-feature-level=4"] {
         let dir = tempfile::tempdir().unwrap();
         let flags = [&format!("--backup-dir={}", dir.path().display()), "--backup-keep=1s", level];
@@ -103,12 +103,15 @@ async fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_noth
     let [dir, archive, away] = ["dir", "archive", "away"].map(|name| home.path().join(name));
     [&dir, &archive].into_iter().for_each(|path| std::fs::create_dir(path).unwrap());
     let flags = [format!("--backup-dir={}", dir.display()), format!("--plugin-dirs=archive={}", archive.display())];
-    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flags[0], &flags[1], "--backup-keep=1s"]).await;
+    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&flags[0], &flags[1], "--backup-keep=1s"]).await;
     let member = &cluster.members[0];
     let run =
         |lines: &[&str]| lines.iter().for_each(|line| drop(ask(member, &line.split(' ').collect::<Vec<_>>()).json()));
     run(&["load builtin:backup-retention", "activate backup-retention"]);
-    let old = take_full(&cluster, 0).await;
+    let mut old = Vec::new();
+    for _ in 0..3 {
+        old.push(take_full(&cluster, 0).await);
+    }
     run(&["load builtin:backup-dir --files=backups=archive", "activate backup-dir"]);
     take_full(&cluster, 0).await;
     std::fs::rename(&dir, &away).and_then(|()| std::fs::create_dir(&dir)).unwrap();
@@ -116,7 +119,12 @@ async fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_noth
     eventually!(every = POLL, backups(member, &["list"])["targetLost"] == true, "timeout until the loss is reported");
     backups(member, &["now", "--accept-loss"]);
     take_full(&cluster, 0).await;
-    std::fs::rename(away.join(&old), dir.join(&old)).unwrap();
-    eventually!(every = POLL, backups(member, &["list"])["held"] == 1, "timeout until the old backup is held");
-    assert!(files(&dir).contains(&old));
+    cluster.members[0].kill();
+    for id in &old {
+        std::fs::rename(away.join(id), dir.join(id)).unwrap();
+    }
+    cluster.start().await;
+    let member = &cluster.members[0];
+    eventually!(every = POLL, backups(member, &["list"])["held"] == 3, "timeout until the old backups are held");
+    assert!(old.iter().all(|id| files(&dir).contains(id)));
 }

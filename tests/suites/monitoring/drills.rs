@@ -31,7 +31,7 @@ use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
-    stale-watchers,restored-plugins,plaintext,closed-port,unreadable";
+    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -43,6 +43,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("watcher", watcher().boxed_local()),
         ("connections", leaked_connections().boxed_local()),
         ("backups", backups().boxed_local()),
+        ("mass-deletion", mass_deletion().boxed_local()),
         ("backup-ahead", backup_ahead(&[]).boxed_local()),
         ("forced-behind", backup_ahead(&["--force-new-cluster"]).boxed_local()),
         ("shared-target", shared_target().boxed_local()),
@@ -599,6 +600,36 @@ async fn restored_plugins() {
     let off = site.sees(&["plugin-off"]).await;
     site.follows(&off);
     site.recovers().await;
+}
+
+/// A schedule is changed to keep a single backup.
+async fn mass_deletion() {
+    let target = tempfile::tempdir().unwrap();
+    let mut site = Site::started(1, &[&format!("--backup-dir={}", target.path().display())]).await;
+    let enforce = |last: u32| {
+        let config = json!({ "keep": { "last": last, "hourly": 0, "daily": 0, "weekly": 0, "monthly": 0 } });
+        format!(
+            "kuorum plugin load builtin:backup-retention --config-json '{config}' && kuorum plugin activate backup-retention"
+        )
+    };
+    site.run(&enforce(100));
+    for _ in 0..4 {
+        site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
+        site.run("kuorum backup now --full");
+    }
+    site.run(&enforce(1));
+    let problem = site.sees(&["backup-deletion"]).await;
+    let commands = Vec::from_iter(problem["advice"].as_str().unwrap().split('`').skip(1).step_by(2));
+    let [stop, accept] = commands[..] else { panic!("{problem}") };
+    site.run(stop);
+    site.recovers().await;
+    site.run(&enforce(0));
+    site.sees(&["backup-deletion"]).await;
+    let count = || fs::read_dir(target.path()).unwrap().count();
+    let before = count();
+    site.run(accept);
+    site.recovers().await;
+    assert!(count() < before);
 }
 
 /// A member is restarted without the recipients of its backups.

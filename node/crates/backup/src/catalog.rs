@@ -5,13 +5,14 @@
 //! *lost* while its last backup can't be restored. Retention shortens (*trims*) an entry before it deletes anything, so
 //! no member mistakes a deletion for a loss.
 //!
-//! An entry also names the rules that have kept its chain. A backup that the present rule would delete and an earlier
-//! one may not is *held*, until an operator agrees.
+//! An entry also names the rules that have kept its chain. The flags prune by the longest `--backup-keep` that any
+//! member has had for the chain. All other deletions are reviewed by a [hold](kuorum_state::policy::deletion_hold).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kuorum_proto::kuorum::v1::CatalogChain;
 use kuorum_state::policy::backup::{ExistingBackup, deletable, newest_full};
+use kuorum_state::policy::deletion_hold;
 
 /// The most chains in the catalog of one target. Each takes about 100 bytes in a Raft entry. Further chains are not
 /// deleted until they have an entry.
@@ -34,26 +35,47 @@ impl Rule {
     /// Records in a catalog entry that this rule has kept the chain.
     pub(crate) fn stamp(self, chain: &mut CatalogChain) {
         match self {
-            Self::Native { keep_ms } => {
-                if chain.schedule == NO_SCHEDULE {
-                    chain.keep_ms = chain.keep_ms.max(keep_ms);
-                }
+            Self::Native { keep_ms } => chain.keep_ms = chain.keep_ms.max(keep_ms),
+            Self::Plugin(digest) => {
+                // Members of older releases delete only by the plugin that is recorded here.
+                let is_only_plugin = chain.schedule == NO_SCHEDULE || chain.schedule == digest;
+                chain.schedule = if is_only_plugin { digest } else { SEVERAL_SCHEDULES };
             }
-            Self::Plugin(digest) => chain.schedule = if self.owns(chain) { digest } else { SEVERAL_SCHEDULES },
         }
     }
 
-    /// Returns true if no schedule plugin other than this rule has kept the chain.
-    fn owns(self, chain: &CatalogChain) -> bool {
-        chain.schedule == NO_SCHEDULE || self == Self::Plugin(chain.schedule)
+    /// Identifies the schedule for a hold. All flags count as one, since the catalog covers a change of them.
+    pub(crate) fn schedule_id(self) -> u64 {
+        match self {
+            Self::Native { .. } => deletion_hold::FLAGS,
+            Self::Plugin(digest) => digest,
+        }
     }
 
-    /// Returns true if this rule may delete a backup of the chain at `time_ms`, without an operator's consent.
-    fn may_delete(self, chain: &CatalogChain, backup: &ExistingBackup, time_ms: u64) -> bool {
-        // The longest retention time that ever applied to the chain still counts.
-        let has_expired = chain.keep_ms == 0 || backup.taken_ms.saturating_add(chain.keep_ms) < time_ms;
-        self.owns(chain) && has_expired
+    /// Decides on a backup of the chain that this rule wants to delete. `time_ms` is the time on the retention clock.
+    fn judge(self, chain: &CatalogChain, backup: &ExistingBackup, time_ms: u64) -> Judgement {
+        // A member has decided on it already, and the target has not deleted it yet, perhaps because it is locked.
+        if chain.is_trimmed && backup.id > chain.last {
+            return Judgement::Due;
+        }
+        let Self::Native { .. } = self else { return Judgement::ToReview };
+
+        if backup.taken_ms.saturating_add(chain.keep_ms) >= time_ms {
+            Judgement::Promised
+        } else if chain.schedule == NO_SCHEDULE {
+            Judgement::Due
+        } else {
+            Judgement::ToReview
+        }
     }
+}
+
+/// What the catalog says about a requested deletion.
+#[derive(Clone, Copy)]
+enum Judgement {
+    Due,
+    ToReview,
+    Promised,
 }
 
 /// The backups of a listing that can be restored: those whose bases are all listed.
@@ -162,18 +184,20 @@ impl<'a> Restorable<'a> {
     }
 }
 
-/// The outcome of a plan's deletions.
+/// A plan's deletions, sorted by what the catalog says about them. Each list has a backup before its base.
 #[derive(Default, PartialEq, Debug)]
 pub(crate) struct Deletions {
-    /// The backups to delete, in the order of deletion.
-    pub(crate) ids: Vec<String>,
-    /// The number of further backups that would be deleted with an operator's consent.
-    pub(crate) held: u32,
+    /// The backups that may be deleted now.
+    pub(crate) due: Vec<String>,
+    /// The backups that a plugin wants to delete, or has kept. A hold decides on them.
+    pub(crate) to_review: Vec<String>,
+    /// The backups that a longer `--backup-keep` has promised to keep. Only an operator's consent releases them.
+    pub(crate) promised: Vec<String>,
 }
 
-/// Decides which of the `requested` backups a rule may delete. `time_ms` is the time on the retention clock.
+/// Sorts the backups that a rule has `requested` to delete. `time_ms` is the time on the retention clock.
 ///
-/// A backup stays if its chain is lost or has no catalog entry. It is held if an earlier rule may still keep it.
+/// A backup is left out if its chain is lost or has no catalog entry.
 pub(crate) fn deletions(
     chains: &[CatalogChain],
     backups: &[ExistingBackup],
@@ -181,9 +205,10 @@ pub(crate) fn deletions(
     rule: Rule,
     time_ms: u64,
 ) -> Deletions {
-    let due: BTreeSet<String> = deletable(backups, requested).into_iter().collect();
-    if due.is_empty() {
-        return Deletions::default();
+    let mut deletions = Deletions::default();
+    let unneeded: BTreeSet<String> = deletable(backups, requested).into_iter().collect();
+    if unneeded.is_empty() {
+        return deletions;
     }
 
     let restorable = Restorable::of(backups);
@@ -191,34 +216,36 @@ pub(crate) fn deletions(
         chains.iter().map(|chain| (chain.full.as_str(), chain)).collect();
     let lost_chains: Vec<&CatalogChain> = chains.iter().filter(|chain| restorable.lost(chain) > 0).collect();
 
-    let mut allowed = Vec::new();
-    let mut allowed_with_consent = Vec::new();
-    for backup in backups.iter().filter(|backup| due.contains(&backup.id)) {
-        let is_allowed = if let Some(full) = restorable.full_of(&backup.id) {
+    // The newest backup comes first, because a promised backup keeps its bases.
+    let mut promised_bases = BTreeSet::new();
+    for backup in backups.iter().rev().filter(|backup| unneeded.contains(&backup.id)) {
+        let judgement = if promised_bases.contains(&backup.id) {
+            Judgement::Promised
+        } else if let Some(full) = restorable.full_of(&backup.id) {
             let Some(chain) = chains_by_full.get(full) else { continue };
             if restorable.lost(chain) > 0 {
                 continue;
             }
-            rule.may_delete(chain, backup, time_ms)
+            rule.judge(chain, backup, time_ms)
         } else {
             // The remains of a lost chain are useful again if its missing part comes back.
             let is_in_lost_chain = lost_chains.iter().any(|chain| chain.full <= backup.id && backup.id <= chain.last);
             if is_in_lost_chain {
                 continue;
             }
-            true
+            Judgement::Due
         };
 
-        if is_allowed {
-            allowed.push(backup.id.clone());
+        match judgement {
+            Judgement::Due => deletions.due.push(backup.id.clone()),
+            Judgement::ToReview => deletions.to_review.push(backup.id.clone()),
+            Judgement::Promised => {
+                promised_bases.extend(&backup.base);
+                deletions.promised.push(backup.id.clone());
+            }
         }
-        allowed_with_consent.push(backup.id.clone());
     }
-
-    // A backup that stays also keeps its bases.
-    let ids = deletable(backups, &allowed);
-    let held = deletable(backups, &allowed_with_consent).len() - ids.len();
-    Deletions { ids, held: u32::try_from(held).unwrap_or(u32::MAX) }
+    deletions
 }
 
 /// Takes the backups `ids` out of the catalog, before they are deleted. Each affected chain then ends with its last
@@ -265,10 +292,11 @@ mod tests {
         chains.iter().map(|chain| restorable.lost(chain)).sum()
     }
 
-    fn delete_all(chains: &[CatalogChain], ids: &str, rule: Rule) -> (String, u32) {
+    /// Returns the backups that are due, to be reviewed, and promised.
+    fn delete_all(chains: &[CatalogChain], ids: &str, rule: Rule) -> [String; 3] {
         let requested: Vec<String> = ids.split(' ').map(str::to_owned).collect();
-        let Deletions { ids, held } = deletions(chains, &listing(ids), &requested, rule, 200);
-        (ids.join(" "), held)
+        let Deletions { due, to_review, promised } = deletions(chains, &listing(ids), &requested, rule, 200);
+        [due, to_review, promised].map(|ids| ids.join(" "))
     }
 
     #[test]
@@ -279,7 +307,7 @@ mod tests {
         {
             assert_eq!(list(&mut chains, ids), lost, "{ids}");
         }
-        assert_eq!(delete_all(&chains, "a0 a2 b0", Rule::Plugin(7)), (String::new(), 0));
+        assert_eq!(delete_all(&chains, "a0 a2 b0", Rule::Plugin(7)), ["", "", ""]);
     }
 
     #[test]
@@ -292,7 +320,15 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_deletes_only_what_no_earlier_rule_keeps() {
+    fn a_deletion_that_has_begun_is_not_reviewed_again() {
+        let (mut chains, all) = (Vec::new(), "a0 a1 b0 b1 c0");
+        list(&mut chains, all);
+        trim(&mut chains, &listing(all), &["b1", "a1", "a0"].map(str::to_owned));
+        assert_eq!(delete_all(&chains, all, Rule::Plugin(7)), ["b1 a1 a0", "b0", ""]);
+    }
+
+    #[test]
+    fn only_the_flags_prune_without_a_review_and_the_longest_applies() {
         let (short, long) = (Rule::Native { keep_ms: 10 }, Rule::Native { keep_ms: 1_000 });
         let (one, other) = (Rule::Plugin(7), Rule::Plugin(8));
         let after = |rules: &[Rule]| {
@@ -301,11 +337,12 @@ mod tests {
             rules.iter().for_each(|rule| chains.iter_mut().for_each(|chain| rule.stamp(chain)));
             delete_all(&chains, "a0 a1 b0", rules[rules.len() - 1])
         };
-        for rules in [&[short][..], &[one], &[short, one], &[one, long, one]] {
-            assert_eq!(after(rules), ("a1 a0".to_owned(), 0), "{rules:?}");
+        assert_eq!(after(&[short]), ["a1 a0", "", ""]);
+        for rules in [&[one][..], &[one, short], &[one, other], &[long, one]] {
+            assert_eq!(after(rules), ["", "a1 a0", ""], "{rules:?}");
         }
-        for rules in [&[one, short][..], &[one, other], &[one, other, one], &[long, short], &[long, one]] {
-            assert_eq!(after(rules), (String::new(), 2), "{rules:?}");
+        for rules in [&[long, short][..], &[one, long, short]] {
+            assert_eq!(after(rules), ["", "", "a1 a0"], "{rules:?}");
         }
     }
 }

@@ -129,7 +129,7 @@ pub use restore_point::RestorePoint;
 pub use scrub::{check, check_hashes, check_unread};
 pub use selection::BackupTargets;
 pub use state::{ForcePoint, LaterWrites};
-pub use status::{BackupHandle, BackupRequest, Consent, EarlierBackups, ListedReach, TakenBackup};
+pub use status::{BackupHandle, BackupRequest, Consent, EarlierBackups, HeldDeletion, ListedReach, TakenBackup};
 pub use survey::{
     BackupSurvey, InitialMembers, OwnBackups, PlannedRestore, RestoreChoice, Wanted, list_dir, survey, survey_dir,
 };

@@ -1,4 +1,4 @@
-//! The files in a member's backup directory: the spool, the backup state and a local catalog.
+//! The files in a member's backup directory: the spool, the backup state, the held deletions and a local catalog.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, Write};

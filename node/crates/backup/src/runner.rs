@@ -13,6 +13,7 @@ mod bootstrap;
 mod branch;
 mod cataloging;
 mod findings;
+mod holding;
 mod identity;
 mod interim;
 mod keys;
@@ -42,6 +43,7 @@ use kuorum_wal::Index;
 use self::bootstrap::OwnBootstrap;
 use self::cataloging::TargetRecord;
 use self::findings::Corruption;
+use self::holding::Holding;
 use self::interim::Interim;
 use self::keys::ChainKeys;
 use self::leaving::Leaving;
@@ -81,6 +83,7 @@ pub(crate) struct BackupRunner {
     gap_watch: GapWatch,
     keys: ChainKeys,
     retention: Retention,
+    holding: Holding,
     interim: Interim,
     leaving: Leaving,
 }
@@ -102,6 +105,7 @@ impl BackupRunner {
             gap_watch: GapWatch::default(),
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
+            holding: Holding::open(dir),
             interim: Interim::default(),
             leaving: Leaving::default(),
             deps,

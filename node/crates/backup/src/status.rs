@@ -48,10 +48,20 @@ type BackupOutcome = Result<(TakenBackup, u32), BackupError>;
 pub struct Consent {
     /// The lost backups are no longer reported.
     pub loss: bool,
-    /// The present schedule may delete what earlier ones have kept.
+    /// The held backups are deleted now.
     pub retention: bool,
     /// This cluster is the one to restore, although the target has backups of an earlier history or of another cluster.
     pub new_history: bool,
+}
+
+/// A mass deletion of backups that waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HeldDeletion {
+    pub backups: u32,
+    /// The full backups among them.
+    pub full_backups: u32,
+    /// The Unix time at which the deletion begins.
+    pub at_ms: u64,
 }
 
 /// A backup that was just taken.
@@ -136,8 +146,10 @@ pub struct BackupStatus {
     pub loss: Option<String>,
     /// The cluster's own earlier backups, if it was bootstrapped again beside them.
     pub earlier_history: Option<EarlierBackups>,
-    /// The number of backups that an earlier schedule has kept, and that the present schedule would delete.
+    /// The number of backups that the schedule would delete, and that are held.
     pub held: u32,
+    /// The part of them that is a mass deletion.
+    pub mass_deletion: Option<HeldDeletion>,
     /// True if this member writes plaintext to a target that has encrypted backups.
     pub lacks_recipients: bool,
     /// Why the keys of this member's recipients may not decrypt the newest chain.
@@ -269,7 +281,7 @@ impl BackupHandle {
         self.status.lock().backups.len()
     }
 
-    /// Returns the number of backups that only an operator's consent allows to delete.
+    /// Returns the number of backups that an operator's consent would release.
     pub(crate) fn held(&self) -> u32 {
         self.status.lock().held
     }
@@ -280,10 +292,11 @@ impl BackupHandle {
         status.held > 0 || status.loss.is_some() || status.earlier_history.is_some() || status.shared_as.is_some()
     }
 
-    /// Publishes the number of held backups, and returns the previous number.
-    pub(crate) fn set_held(&self, held: u32) -> u32 {
+    /// Publishes the number of held backups, and the mass deletion among them. Returns the previous values.
+    pub(crate) fn set_held(&self, held: u32, mass: Option<HeldDeletion>) -> (u32, Option<HeldDeletion>) {
         metrics::get().backups().held.set(held);
-        std::mem::replace(&mut self.status.lock().held, held)
+        let mut status = self.status.lock();
+        (std::mem::replace(&mut status.held, held), std::mem::replace(&mut status.mass_deletion, mass))
     }
 
     /// Returns why a due backup is missing. `None` if all is well.

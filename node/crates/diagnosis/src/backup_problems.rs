@@ -5,7 +5,7 @@
 //! bootstrapped.
 
 use kuorum_base::clock::date;
-use kuorum_base::command::{self, BackupAction, Command};
+use kuorum_base::command::{self, BackupAction, Command, PluginAction};
 use kuorum_base::failpoint::{Failpoint, is_enabled};
 use kuorum_member::member_state::BackupReach;
 use kuorum_policy::jobs::backup_plan::is_schedule_failure;
@@ -37,6 +37,7 @@ pub(crate) fn find_for_cluster(remedies: &Remedies<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     // The advice for a missing or old backup is to take one. That must wait until an earlier history is dealt with.
     problems.extend(find_earlier_history(remedies).or_else(|| find_missing_or_old_backup(remedies)));
+    problems.extend(find_mass_deletion(remedies));
     problems.extend(find_shared_target(remedies));
     problems.extend(find_different_targets(remedies.status));
     problems
@@ -236,15 +237,16 @@ impl MemberBackups<'_> {
         Some(problem(Note, ProblemCode::BackupUnmarked, text, advice))
     }
 
-    /// Finds backups that stay only until the operator accepts a shorter retention.
+    /// Finds backups that stay for a while after a change of the schedule. A mass deletion is a problem of its own.
     fn find_held_backups(&self) -> Option<Problem> {
-        let count = self.report.held;
+        let in_mass_deletion = self.report.mass_deletion.as_ref().map_or(0, |mass| mass.backups);
+        let count = self.report.held.saturating_sub(in_mass_deletion);
         if count == 0 {
             return None;
         }
 
         let text = format!("holds {count} backups that an earlier schedule kept, and the present one would delete");
-        let advice = format!("to delete them, run {}", self.command(BackupAction::AcceptRetention));
+        let advice = format!("to delete them now, run {}", self.command(BackupAction::AcceptRetention));
         Some(problem(Note, ProblemCode::BackupHeld, text, self.remedies.if_writes_commit(advice)))
     }
 }
@@ -317,6 +319,36 @@ fn find_shared_target(remedies: &Remedies<'_>) -> Option<Problem> {
          keep, then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
     );
     Some(problem(Warning, ProblemCode::BackupShared, text, advice))
+}
+
+/// Returns a warning if a mass deletion of backups waits. Members that share a target all hold the same one, so only
+/// the one that is due first is reported.
+fn find_mass_deletion(remedies: &Remedies<'_>) -> Option<Problem> {
+    let members = remedies.status.members.iter();
+    let held = members.filter_map(|member| Some((member, report_of(member)?.mass_deletion.as_ref()?)));
+    let (member, mass) = held.min_by_key(|(_, mass)| mass.at_ms)?;
+
+    let schedule = if mass.plugin.is_empty() { "--backup-keep" } else { &mass.plugin };
+    let text = format!(
+        "{schedule} will delete {} backups ({} full) at {}; a mass deletion waits for a day, so that you can stop it",
+        mass.backups,
+        mass.full_backups,
+        date::text(mass.at_ms)
+    );
+
+    let plugin_command = |action| remedies.command(Command::Plugin { action, name: &mass.plugin });
+    let stop = if mass.plugin.is_empty() {
+        "activate the backup schedule that has kept them, or raise --backup-keep".to_owned()
+    } else if mass.can_roll_back {
+        let rollback = plugin_command(PluginAction::Rollback);
+        format!("correct the plugin or the keys that it reads, or undo its last change with {rollback}")
+    } else {
+        let inspect = plugin_command(PluginAction::Inspect);
+        format!("correct the plugin or the keys that it reads ({inspect} shows its last plan)")
+    };
+    let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptRetention));
+    let advice = format!("to keep the backups, {stop}; to delete them now, run {accept}");
+    Some(problem(Warning, ProblemCode::BackupDeletion, text, advice))
 }
 
 /// Returns a note if the voters do not all use the same target.

@@ -72,6 +72,7 @@ problem_codes! {
     CertificateExpiring = "certificate-ending", Warning;
     BackupFailed = "backup-failed", Warning;
     BackupLost = "backup-lost", Warning;
+    BackupDeletion = "backup-deletion", Warning;
     BackupAhead = "backup-ahead", Warning;
     BackupBehind = "backup-behind", Warning;
     BackupTail = "backup-tail", Warning;

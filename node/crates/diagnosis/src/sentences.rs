@@ -138,6 +138,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         }
         Code::BackupFailed => ("fails to take its backups", "no longer reports failed backups"),
         Code::BackupLost => ("has lost backups", "no longer reports lost backups"),
+        Code::BackupDeletion => ("holds a mass deletion of backups", "no longer holds a mass deletion of backups"),
         Code::BackupAhead => {
             ("is missing writes that the backups have", "no longer reports writes that only the backups have")
         }

@@ -226,16 +226,17 @@ fn schedule_warning(state: &ClusterState, sides: [Option<&PluginLoad>; 2]) -> Op
         return None;
     }
     let backups = if count > 1 { format!("{count} backups") } else { "backups".to_owned() };
-    let kept = sides[0].map_or_else(
-        || "taken so far stay for their --backup-keep, or".to_owned(),
-        |old| format!("that {} has kept stay", old.name),
-    );
+    let kept = match sides[0] {
+        Some(old) => format!("that {} has kept", old.name),
+        None => "taken so far".to_owned(),
+    };
     let unless = match state.level().require(Feature::BackupCatalog) {
         Ok(()) => "",
         Err(_) => "; BUT a member of an older release deletes them at once: see `kuorum upgrade status`",
     };
     Some(format!(
-        "the {backups} {kept} until `kuorum backup now --accept-retention` lets the new schedule delete them{unless}"
+        "the {backups} {kept} stay only as long as the new schedule keeps them; what it would delete at once waits for \
+         a day, unless you run `kuorum backup now --accept-retention`{unless}"
     ))
 }
 

@@ -131,8 +131,7 @@ impl PreflightOutcome {
             let held = if plan.delete.is_empty() {
                 ""
             } else {
-                "; backups that an earlier schedule has kept are deleted only after `kuorum backup now \
-                 --accept-retention`"
+                "; the deletion waits for a day, unless you run `kuorum backup now --accept-retention`"
             };
             lines.push(format!("{} would first {}{held}", self.name, plan.text));
             if let Some(before) = &plan.before {

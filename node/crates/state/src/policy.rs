@@ -6,6 +6,7 @@ pub mod backup;
 pub mod catalog;
 pub mod clock_jump;
 pub mod compaction;
+pub mod deletion_hold;
 pub mod epoch;
 pub mod held_back;
 pub mod history_hold;

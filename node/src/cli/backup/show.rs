@@ -21,6 +21,8 @@ struct MemberReports {
     delays: Vec<String>,
     losses: Vec<String>,
     held: u32,
+    /// The Unix time at which a held mass deletion begins.
+    mass_deletion_ms: Option<u64>,
     /// The gaps in the listed target, and in the other members' own targets.
     gaps: Vec<BackupGap>,
     /// The tail that reaches furthest.
@@ -75,6 +77,8 @@ impl MemberReports {
             self.losses.push(format!("{prefix}{}", listed.loss));
         }
         self.held = self.held.max(listed.held);
+        let mass_deletion_ms = listed.mass_deletion.as_ref().map(|mass| mass.at_ms);
+        self.mass_deletion_ms = self.mass_deletion_ms.into_iter().chain(mass_deletion_ms).min();
         if self.lineage.is_empty() {
             self.lineage = listed.lineage.iter().rev().cloned().collect();
         }
@@ -118,6 +122,7 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
             "gaps": gaps.iter().map(gap).collect::<Vec<_>>(),
             "targetLost": !reports.losses.is_empty(),
             "held": reports.held,
+            "massDeletionMs": reports.mass_deletion_ms,
             "moved": Vec::from_iter(inventory.moves.iter().map(ToString::to_string)),
             "clusters": Vec::from_iter(clusters.iter().map(|cluster| cluster_json(cluster, inventory))),
         }));
@@ -142,11 +147,12 @@ fn list_with(inventory: &Inventory, reports: MemberReports, format: BackupFormat
         }
     }
     if reports.held > 0 {
-        output::say(&format!(
-            "{} backups are kept only because of an earlier schedule; to delete them, run `kuorum backup now \
-             --accept-retention`",
-            reports.held
-        ));
+        let why = match reports.mass_deletion_ms {
+            Some(at_ms) => format!("will be deleted at {}, unless you correct the schedule", date::text(at_ms)),
+            None => "are kept only because of an earlier schedule".to_owned(),
+        };
+        let accept = "kuorum backup now --accept-retention";
+        output::say(&format!("{} backups {why}; to delete them now, run `{accept}`", reports.held));
     }
 }
 
@@ -293,7 +299,7 @@ fn inventory(backups: Vec<Backup>) -> Inventory {
 pub(super) fn taken(TakenBackup { response, target }: TakenBackup, format: BackupFormat) {
     let BackupTakeResponse { backup, location, released, .. } = response;
     if released > 0 {
-        output::say(&format!("The schedule deletes {released} backups that an earlier schedule kept"));
+        output::say(&format!("The schedule deletes {released} backups that were held"));
     }
     let backup = backup.unwrap_or_default();
     match format {

@@ -180,6 +180,7 @@ fn lives(report: &Value, is_full: bool) -> Vec<Range<u64>> {
 /// Asserts each evening that exactly the full backups of these rules exist.
 #[track_caller]
 fn keeps_backups(report: &Value, days: u64, [daily, weekly, monthly]: [usize; 3]) {
+    assert_eq!(events(report, "held-back").find(|event| event["text"].to_string().contains("mass deletion")), None);
     let lives = lives(report, true);
     for now in (0..days).map(|day| day * DAY + 20 * HOUR) {
         let taken = lives.iter().map(|life| life.start).filter(|at| *at <= now);

@@ -4,14 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kuorum_backup::{BackupId, BackupRequest, Consent, EarlierBackups, Inventory, OwnBackups, TakenBackup};
+use kuorum_backup::{
+    BackupId, BackupRequest, Consent, EarlierBackups, HeldDeletion, Inventory, OwnBackups, TakenBackup,
+};
 use kuorum_base::clock::now_ms;
 use kuorum_base::copy::{self, CopyKind};
 use kuorum_config::BackupConfig;
 use kuorum_config::Options;
 use kuorum_proto::kuorum::v1::{
     Backup, BackupCluster, BackupGap, BackupListRequest, BackupListResponse, BackupReport, BackupTakeRequest,
-    BackupTakeResponse, BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites,
+    BackupTakeResponse, BackupTarget, ClusterStatusRequest, CopyProgress, EarlierHistory, LaterWrites, MassDeletion,
 };
 use kuorum_state::cluster::Feature;
 use kuorum_state::limit::Limit;
@@ -106,6 +108,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
     copies.retain(|copy| !matches!(copy.kind, CopyKind::Snapshot | CopyKind::Transfer(_)));
     let upload = copies.iter().find(|copy| matches!(copy.kind, CopyKind::FullBackup | CopyKind::Increment));
     let under_way_bytes = upload.map_or(0, |copy| copy.done_bytes);
+    let mass_deletion = status.mass_deletion.map(|held| mass_deletion_message(held, schedule_plugin(&node)));
     // A list may have 50,000 backups.
     let list = move || {
         let inventory = Inventory::of_member(status.backups.clone());
@@ -125,6 +128,7 @@ pub(crate) async fn list(node: Arc<Node>, caller: Arc<Caller>, _: BackupListRequ
             trouble: status.problem.or(status.loss.clone()).or(unlisted).unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
+            mass_deletion,
             under_way_bytes,
             copies: copies.into_iter().map(copy_progress).collect(),
             gaps: status.gaps.into_iter().map(gap).collect(),
@@ -174,6 +178,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     let (backups, recipients) = (node.backups.handle.clone(), Some(node.backups.recipients.clone()));
     let is_in_data_dir = node.backups.is_in_data_dir && target.plugin.is_empty();
     let credentials = node.loaded_plugins.backup_credentials().unwrap_or_default();
+    let schedule = schedule_plugin(node);
     let report = move || {
         let (status, tail) = (backups.status(), backups.tail.status());
         let inventory = Inventory::of_member(status.backups);
@@ -184,6 +189,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             trouble: status.problem.unwrap_or_default(),
             loss: status.loss.unwrap_or_default(),
             held: status.held,
+            mass_deletion: status.mass_deletion.map(|held| mass_deletion_message(held, schedule)),
             lacks_recipients: status.lacks_recipients,
             recipients,
             earlier_history: status.earlier_history.map(|EarlierBackups { end, is_proven }| {
@@ -236,6 +242,21 @@ pub(super) fn target(node: &Node) -> Option<BackupTarget> {
         }
         None => Some(of_flag).filter(|target| !target.directory.is_empty()),
     }
+}
+
+/// Returns the name of the schedule plugin in force, and whether it can be rolled back.
+fn schedule_plugin(node: &Node) -> Option<(String, bool)> {
+    let name = node.loaded_plugins.backup_schedule()?;
+    let plugin = node.plugins.get(&name)?;
+    // After a rollback, the previous revision is the newer one, and another rollback is refused.
+    let can_roll_back = plugin.previous.zip(plugin.current).is_some_and(|(old, new)| old.number < new.number);
+    Some((name, can_roll_back))
+}
+
+fn mass_deletion_message(held: HeldDeletion, schedule: Option<(String, bool)>) -> MassDeletion {
+    let HeldDeletion { backups, full_backups, at_ms } = held;
+    let (plugin, can_roll_back) = schedule.unwrap_or_default();
+    MassDeletion { backups, full_backups, at_ms, plugin, can_roll_back }
 }
 
 fn message(backup: &ExistingBackup) -> Backup {

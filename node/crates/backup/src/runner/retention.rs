@@ -13,7 +13,7 @@ use kuorum_policy::jobs::backup_plan::BACKOFF_MS_MAX;
 use kuorum_state::policy::backup::ExistingBackup;
 
 use super::BackupRunner;
-use crate::catalog::{self, Deletions, Rule};
+use crate::catalog::{self, Rule};
 use crate::content_check::find_corruption;
 use crate::decision::removal::{Evidence, Remains, Removals, Situation};
 use crate::decision::upload::patience;
@@ -51,29 +51,6 @@ impl Retention {
 }
 
 impl BackupRunner {
-    /// Returns those of the deletions requested under `rule` that the catalog allows. Publishes how many backups are
-    /// held, because an earlier rule has kept them. Allows nothing unless the catalog is up to date with that rule.
-    pub(super) fn allowed_deletions(&self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
-        let is_catalog_current = rule == self.record.rule && rule == self.schedule.rule() && self.record.failures == 0;
-        if !is_catalog_current {
-            return Vec::new();
-        }
-        let Some(rule) = rule else { return Vec::new() };
-
-        let time_ms = self.clocks.retention.time_ms;
-        let Deletions { ids, held } =
-            catalog::deletions(&self.record.target.chains, &self.listing.backups, requested, rule, time_ms);
-
-        let previously_held = self.deps.handle.set_held(held);
-        if previously_held == 0 && held > 0 {
-            let message = "backups that an earlier schedule has kept are not deleted until you run `kuorum backup now \
-                --accept-retention`";
-            warn!(message, count = u64::from(held));
-            self.schedule.remark(&format!("{held} {message}"));
-        }
-        ids
-    }
-
     /// Deletes the backups and tail segments that newer backups have replaced, and the remains of unfinished uploads.
     /// `expired` are the backups that the catalog allows to delete.
     pub(super) fn remove_replaced(&mut self, chosen: &mut ChosenTarget, expired: &[String]) {

@@ -56,6 +56,20 @@ impl Schedule {
         }
     }
 
+    /// Makes the schedule plugin plan again soon, because its mass deletion waits.
+    pub(super) fn confirm_soon(&mut self, now_ms: u64) {
+        if let Some(planner) = &mut self.planner {
+            planner.confirm_soon(now_ms);
+        }
+    }
+
+    /// Makes the schedule plugin plan again at once, because an operator is about to accept its deletions.
+    pub(super) fn confirm_now(&mut self) {
+        if let Some(planner) = &mut self.planner {
+            planner.confirm_now();
+        }
+    }
+
     /// Adds a remark to the history of the schedule plugin, about what has become of its plan.
     pub(super) fn remark(&self, text: &str) {
         if let Some(planner) = &self.planner {

@@ -176,7 +176,7 @@ impl BackupRunner {
             && self.record.vouches_for_listing(&self.deps)
     }
 
-    /// Asks the schedule for a plan. The result has only the deletions that the catalog allows, in deletion order.
+    /// Asks the schedule for a plan. The result has only the deletions that are allowed now, in deletion order.
     pub(super) fn plan(&mut self) -> BackupPlan {
         let rule = self.schedule.rule();
         let has_changes = match rule {

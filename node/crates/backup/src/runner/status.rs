@@ -104,10 +104,17 @@ impl BackupRunner {
                 return Err(BackupError::new("the schedule is not ready on this member: see kuorum plugin list"));
             }
 
+            if consent.retention {
+                // The operator may have corrected the schedule's input since its last call.
+                self.schedule.confirm_now();
+            }
             // Planning counts the held backups.
             self.plan();
             let held = if consent.retention { self.deps.handle.held() } else { 0 };
             if self.record.failures == 0 && self.update_catalog(consent)? {
+                if consent.retention {
+                    self.holding.hold.accept();
+                }
                 // The new backup may need the space.
                 let plan = self.plan();
                 self.remove_replaced(chosen, &plan.delete);

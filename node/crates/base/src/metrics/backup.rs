@@ -56,7 +56,7 @@ impl BackupMetrics {
             gaps: r
                 .counter("kuorum_backup_gaps_total", "Gaps between backups that this member found and could not fill."),
             target_lost: r.gauge("kuorum_backup_target_lost", "1 while backups are missing from the target, else 0."),
-            held: r.gauge("kuorum_backup_held", "Backups that stay only because an earlier schedule has kept them."),
+            held: r.gauge("kuorum_backup_held", "Backups that the schedule would delete, and that are held."),
             tail_segments: r.counter("kuorum_backup_tail_pieces_total", "Tail segments that this member uploaded."),
             tail_failures: r.counter(
                 "kuorum_backup_tail_failures_total",

@@ -43,6 +43,9 @@ pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 pub const URGENT_BYTES: u64 = SPOOL_BYTES_MAX / 4;
 /// The calls for one plan, while other members change the state. Each conflict is another member's success.
 const ATTEMPTS_MAX: u32 = 16;
+/// While a mass deletion waits, its plugin is called this often. So a correction ends the warning soon, and stops the
+/// deletion even in its last minutes.
+const CONFIRM_MS: u64 = 60_000;
 /// The ids of deleted backups in one line of `plugin tail`.
 const SHOWN_IDS_MAX: usize = 64;
 
@@ -134,6 +137,11 @@ impl CachedPlan {
         Some(plan)
     }
 
+    /// Makes the plugin due within [`CONFIRM_MS`]. Call it while its mass deletion waits.
+    pub(crate) fn confirm_soon(&mut self, now_ms: u64) {
+        self.until_ms = self.until_ms.min(now_ms + CONFIRM_MS);
+    }
+
     /// Makes the plugin due if its plan calls for a backup. Call it when the set of backups has changed.
     pub(crate) fn expire(&mut self) {
         if self.plan.as_ref().is_some_and(|plan| plan.action != BackupAction::Nothing) {
@@ -199,7 +207,7 @@ impl PlanInput<'_> {
     /// Returns the plan to execute while a plugin is enforced. `planned` is `None` if the plugin has no plan.
     pub(crate) fn enforced_plan(self, planned: Option<&BackupPlan>, schedule: &BuiltinBackupSchedule) -> BackupPlan {
         match planned {
-            Some(plan) => plan.clone().clamp(self.ages, self.retention, self.clock_ms),
+            Some(plan) => plan.clone().clamp(self.ages, self.clock_ms),
             // By a retention clock that has not started, no backup is old enough to be deleted.
             None => PlanInput { retention: &RetentionClock::default(), ..self }.native_plan(schedule),
         }
@@ -321,6 +329,26 @@ impl BackupPlanner {
         for cached in self.plans.values_mut() {
             cached.expire();
         }
+    }
+
+    /// Has the enforced plugin called again soon, because its mass deletion waits.
+    pub fn confirm_soon(&mut self, now_ms: u64) {
+        if let Some(cached) = self.enforced_plan_mut() {
+            cached.confirm_soon(now_ms);
+        }
+    }
+
+    /// Has the enforced plugin called again for the next plan, if its last one deletes backups.
+    pub fn confirm_now(&mut self) {
+        let Some(cached) = self.enforced_plan_mut() else { return };
+        if cached.plan.as_ref().is_some_and(|plan| !plan.delete.is_empty()) {
+            cached.until_ms = 0;
+        }
+    }
+
+    fn enforced_plan_mut(&mut self) -> Option<&mut CachedPlan> {
+        let key = self.plugins.table().decider(PolicyKind::BackupSchedule)?.schedule_key();
+        self.plans.get_mut(&key)
     }
 
     fn call_if_due(&mut self, active: &ActivePlugin, state: PlanInput<'_>) {

@@ -59,6 +59,11 @@ impl LoadedPlugins {
         self.table().decider(PolicyKind::BackupTarget).map(|plugin| (plugin.name.clone(), plugin.revision))
     }
 
+    /// Returns the name of the active backup schedule plugin.
+    pub fn backup_schedule(&self) -> Option<String> {
+        self.table().decider(PolicyKind::BackupSchedule).map(|plugin| plugin.name.clone())
+    }
+
     /// Returns whether this member has begun to prepare any plugin.
     pub fn has_plugins(&self) -> bool {
         !self.0.state.lock().is_empty()

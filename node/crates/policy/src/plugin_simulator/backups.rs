@@ -8,6 +8,8 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_proto::kuorum::v1::StoredPluginState;
 use kuorum_state::policy::backup::{BackupAction, BackupPlan, ExistingBackup, deletable, is_base, tip};
+use kuorum_state::policy::deletion_hold::{DeletionHold, Request};
+use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 
 use super::store::whole;
 use super::{Cluster, Event, EventKind, ManualBackup, SimulatedBackup};
@@ -18,6 +20,8 @@ use crate::jobs::backup_plan::{
 
 /// The cost of each existing backup in one step, in fuel that takes as long.
 const BACKUP_FUEL: u64 = 60;
+/// Identifies the plugin for the hold of its deletions. It never changes during a simulation.
+const SCHEDULE_ID: u64 = 1;
 
 /// The last backup of the newest chain.
 struct NewestBackup {
@@ -35,6 +39,9 @@ pub(super) struct BackupJob<'a> {
     newest: Option<NewestBackup>,
     clocks: ScheduleClocks,
     cached: CachedPlan,
+    hold: DeletionHold,
+    /// The number of backups in the mass deletion that waits.
+    held: usize,
     /// Only the backups that came with a state.
     pending: StoredPluginState,
     backoff: FailureStreak,
@@ -61,6 +68,8 @@ impl<'a> BackupJob<'a> {
             newest: None,
             clocks: ScheduleClocks::default(),
             cached: CachedPlan::default(),
+            hold: DeletionHold::default(),
+            held: 0,
             pending: StoredPluginState::default(),
             backoff: FailureStreak::default(),
             retry_at_ms: 0,
@@ -71,6 +80,7 @@ impl<'a> BackupJob<'a> {
 
     /// Forgets what only a running member knows.
     pub(super) fn restart(&mut self) {
+        self.hold.pause();
         (self.due_ms, self.retry_at_ms, self.cached, self.backoff) =
             (0, 0, CachedPlan::default(), FailureStreak::default());
     }
@@ -142,7 +152,33 @@ impl<'a> BackupJob<'a> {
             self.cached.update(plan, state, cpu_ms);
         }
         let planned = self.cached.with_pending(state.pending_action(&self.pending), clock_ms);
-        Ok(state.enforced_plan(planned.as_ref(), &schedule))
+        let mut plan = state.enforced_plan(planned.as_ref(), &schedule);
+        if planned.is_some() {
+            plan.delete = self.allowed_deletions(cluster, &plan.delete);
+        } else {
+            self.hold.pause();
+        }
+        Ok(plan)
+    }
+
+    /// Returns those of the requested deletions that are allowed now, in the order of deletion. Reports a mass deletion
+    /// when it begins to wait, or grows.
+    fn allowed_deletions(&mut self, cluster: &mut Cluster<'_>, requested: &[String]) -> Vec<String> {
+        let ids = deletable(&self.backups, requested);
+        let is_clock_distrusted = self.clocks.retention.is_distrusted();
+        let request = Request { backups: &self.backups, ids: &ids, schedule: SCHEDULE_ID, is_clock_distrusted };
+        let verdict = self.hold.review(cluster.now_ms, request);
+
+        let held = verdict.mass.map_or(0, |mass| mass.backups);
+        if held > self.held {
+            let reason = "a mass deletion waits for a day, and `kuorum status` warns of it";
+            cluster.hold_back([HeldBack { part: PlanPart::Deletion(held), reason }]);
+        }
+        self.held = held;
+        if held > 0 {
+            self.cached.confirm_soon(cluster.now_ms);
+        }
+        verdict.allowed
     }
 
     /// Returns the size of the changes since the newest backup.
@@ -150,14 +186,13 @@ impl<'a> BackupJob<'a> {
         self.newest.as_ref().map_or(0, |newest| whole(cluster.store.written_bytes - newest.written_bytes))
     }
 
-    /// Deletes the backups that a plan names. Returns whether it deleted any.
+    /// Deletes the backups that a plan is allowed to delete. Returns whether it deleted any.
     fn delete(&mut self, cluster: &mut Cluster<'_>, plan: &BackupPlan) -> bool {
-        let expired = deletable(&self.backups, &plan.delete);
-        if expired.is_empty() {
+        if plan.delete.is_empty() {
             return false;
         }
-        for id in expired {
-            let position = self.reported.remove(&id).expect("each backup is reported");
+        for id in &plan.delete {
+            let position = self.reported.remove(id).expect("each backup is reported");
             let backup = &mut cluster.report.backups[position];
             backup.deleted_ms = Some(cluster.load.start_ms + cluster.now_ms);
             let revision = Some(backup.revision);

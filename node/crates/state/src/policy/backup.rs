@@ -139,12 +139,10 @@ pub struct BackupPlan {
 }
 
 impl BackupPlan {
-    /// Applies the guard rails to a plugin's plan: a minimum interval, and no deletion while the wall clock is
-    /// distrusted.
-    pub fn clamp(self, ages: BackupAges, retention: &RetentionClock, clock_ms: u64) -> Self {
+    /// Applies the minimum interval to a plugin's plan. A [hold](super::deletion_hold) decides on its deletions.
+    pub fn clamp(self, ages: BackupAges, clock_ms: u64) -> Self {
         let action = if ages.wait_ms(clock_ms) > 0 { BackupAction::Nothing } else { self.action };
-        let delete = if retention.is_distrusted() { Vec::new() } else { self.delete };
-        Self { action, delete, ..self }
+        Self { action, ..self }
     }
 
     /// The parts of a plugin's plan that are not executed now. `clock_ms` is the wall clock.
@@ -155,7 +153,7 @@ impl BackupPlan {
         existing: &[ExistingBackup],
         clock_ms: u64,
     ) -> Vec<HeldBack> {
-        let (allowed, mut held_back) = (self.clone().clamp(ages, retention, clock_ms), Vec::new());
+        let (allowed, mut held_back) = (self.clone().clamp(ages, clock_ms), Vec::new());
         let mut hold = |part, reason| held_back.push(HeldBack { part, reason });
         match &self.action {
             action if *action != allowed.action => hold(PlanPart::Backup, "backups are at least a minute apart"),
@@ -169,10 +167,11 @@ impl BackupPlan {
         if known < requested.len() {
             hold(PlanPart::Deletion(requested.len() - known), "no backup has such an id");
         }
-        let staying = known - deletable(existing, &allowed.delete).len();
-        let reason = match allowed.delete.is_empty() {
-            true => "the wall clock has jumped ahead, and is not trusted for 12 hours",
-            false => "the newest backup, the newest verified one and the bases of retained ones stay",
+        let (staying, reason) = if retention.is_distrusted() {
+            (known, "the wall clock has jumped ahead, and is not trusted for 12 hours")
+        } else {
+            let needed = known - deletable(existing, &self.delete).len();
+            (needed, "the newest backup, the newest verified one and the bases of retained ones stay")
         };
         if staying > 0 {
             hold(PlanPart::Deletion(staying), reason);
@@ -222,7 +221,8 @@ impl RetentionClock {
         self.ahead_since_ms = is_ahead.then(|| self.ahead_since_ms.unwrap_or(monotonic_ms));
     }
 
-    fn is_distrusted(&self) -> bool {
+    /// Returns true if the wall clock is far ahead of this clock, and has not been so for long.
+    pub fn is_distrusted(&self) -> bool {
         self.ahead_since_ms.is_some_and(|since_ms| self.updated_ms - since_ms < DISTRUST_MS)
     }
 }
@@ -422,8 +422,7 @@ mod tests {
     fn no_plugin_has_backups_taken_all_the_time() {
         let plan =
             BackupPlan { action: BackupAction::Full, delete: Vec::new(), next_call_in_ms: 0, reason: String::new() };
-        let action =
-            |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), &RetentionClock::default(), now_ms).action;
+        let action = |now_ms| plan.clone().clamp(ages(now_ms, &backups("100")), now_ms).action;
         assert_eq!(
             [99, 59_999, 60_000].map(action),
             [BackupAction::Nothing, BackupAction::Nothing, BackupAction::Full]
@@ -474,13 +473,7 @@ mod tests {
         let mut retention = RetentionClock::default();
         let mut look = |monotonic_ms, clock_ms| {
             retention.advance(monotonic_ms, clock_ms, schedule.keep_ms, &existing);
-            let plugin = BackupPlan {
-                action: BackupAction::Nothing,
-                delete: vec![days[3].clone()],
-                next_call_in_ms: 0,
-                reason: String::new(),
-            };
-            let by_plugin = plugin.clamp(ages(clock_ms, &existing), &retention, clock_ms).delete.len();
+            let by_plugin = usize::from(!retention.is_distrusted());
             (schedule.plan(ages(clock_ms, &existing), &retention, true, &existing).delete.len(), by_plugin)
         };
         // The process has just started, so its clock is not trusted yet.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kuorum_policy::backup_id::{BackupId, BackupKind};
-use kuorum_state::policy::backup::{ExistingBackup, chain, chain_from, newest_full};
+use kuorum_state::policy::backup::{ExistingBackup, chain_from, mark_verified, newest_full};
 
 use super::origin;
 use crate::marker::{MarkerKind, Markers};
@@ -27,7 +27,7 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
     let mut all = Vec::new();
     let mut metas: Vec<&ObjectMeta> = Vec::new();
     for object in complete {
-        if let Some(backup) = as_backup(object, &markers) {
+        if let Some(backup) = as_backup(object) {
             all.push(backup);
             metas.push(&object.meta);
         }
@@ -41,13 +41,20 @@ pub(crate) fn complete_backups(objects: &[ListedObject], cluster: Option<u64>) -
         }
     }
 
-    extend_verification_to_bases(&mut selected);
+    // The newest backup comes first, so that each chain is walked once.
+    for position in (0..selected.len()).rev() {
+        let ExistingBackup { id, is_verified, .. } = &selected[position];
+        if !is_verified && markers.has(id, MarkerKind::Verified) {
+            let id = id.clone();
+            mark_verified(&mut selected, &id);
+        }
+    }
     revoke_verification(&mut selected, |id| markers.has(id, MarkerKind::Corrupt));
     selected
 }
 
-/// Describes an object as a backup, whose branch is not set yet. Returns `None` if the object is not a backup.
-fn as_backup(object: &ListedObject, markers: &Markers) -> Option<ExistingBackup> {
+/// Describes an object as a backup, whose branch and verification are not set yet. Returns `None` if the object is not a backup.
+fn as_backup(object: &ListedObject) -> Option<ExistingBackup> {
     let meta = &object.meta;
     let id = BackupId::parse(&meta.id)?;
     let is_backup = match id.kind {
@@ -67,24 +74,8 @@ fn as_backup(object: &ListedObject, markers: &Markers) -> Option<ExistingBackup>
         branch: 0,
         taken_ms: id.taken_ms,
         bytes: object.bytes,
-        is_verified: markers.has(&meta.id, MarkerKind::Verified),
+        is_verified: false,
     })
-}
-
-/// Marks the bases of each verified backup as verified too, since a verification restores the whole chain. A backup
-/// whose chain is broken no longer counts as verified. `backups` is sorted by id.
-fn extend_verification_to_bases(backups: &mut [ExistingBackup]) {
-    let mut verified: BTreeSet<String> = BTreeSet::new();
-    for backup in backups.iter().rev() {
-        if backup.is_verified && !verified.contains(&backup.id) {
-            let chain = chain(backups, &backup.id).unwrap_or_default();
-            verified.extend(chain.into_iter().map(|backup| backup.id.clone()));
-        }
-    }
-
-    for backup in backups {
-        backup.is_verified = verified.contains(&backup.id);
-    }
 }
 
 /// Clears `is_verified` in the corrupt backups, and in all that build on them. `backups` is sorted by id.

@@ -179,6 +179,42 @@ impl BackupRunner {
         Ok(())
     }
 
+    /// Returns the markers that keep backups verified once the `expired` ones are deleted. A chain has its marker on
+    /// its last verified backup, so the marker must move if only the end of the chain goes.
+    pub(super) fn inherited_markers(&self, expired: &[String]) -> Vec<Marker> {
+        let expired: BTreeSet<&String> = expired.iter().collect();
+        let mut inherited = Vec::new();
+        for id in &expired {
+            let markers = self.listing.markers.of_backup(id);
+            let Some(old) = markers.iter().find(|marker| marker.id.kind == MarkerKind::Verified) else { continue };
+            let chain = chain(&self.listing.backups, id).unwrap_or_default();
+            let Some(heir) = chain.into_iter().rfind(|backup| !expired.contains(&backup.id)) else { continue };
+
+            if heir.is_verified && !self.listing.markers.has(&heir.id, MarkerKind::Verified) {
+                // The marker keeps its date, since nothing was read anew.
+                let id = MarkerId { revision: Revision(heir.revision), ..old.id };
+                inherited.push(Marker { id, base: heir.id.clone(), sha256: None, successor: None });
+            }
+        }
+        inherited
+    }
+
+    /// Writes markers. Returns those that the target has refused, and logs them.
+    pub(super) fn write_inherited(&mut self, target: &mut dyn Target, markers: Vec<Marker>) -> Vec<Marker> {
+        let mut refused = Vec::new();
+        for marker in markers {
+            if let Err(failure) = self.write_marker(target, marker.clone(), json!({})) {
+                warn!(
+                    "the result of a backup's check can't be written to the target",
+                    id = marker.base.as_str(),
+                    error = failure.to_string()
+                );
+                refused.push(marker);
+            }
+        }
+        refused
+    }
+
     fn new_marker(&self, kind: MarkerKind, base: &str, revision: i64) -> Marker {
         let id = MarkerId { at_ms: self.deps.unix_ms(), revision: Revision(revision), kind };
         Marker { id, base: base.to_owned(), sha256: None, successor: None }

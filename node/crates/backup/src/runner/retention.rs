@@ -248,6 +248,9 @@ impl BackupRunner {
             );
         }
 
+        let inherited = self.inherited_markers(&expired);
+        let unwritten = self.write_inherited(target, inherited);
+
         let mut ids = expired;
         if let Some(remains) = remains
             && self.state.loss().is_none()
@@ -267,6 +270,8 @@ impl BackupRunner {
             }
         }
         let marker_refusal = self.delete_objects(target, &marker_ids);
+        // A target that was full has space now.
+        self.write_inherited(target, unwritten);
 
         if self.listing.backups.len() < count_before {
             info!("deleted old backups", count = count_before - self.listing.backups.len());

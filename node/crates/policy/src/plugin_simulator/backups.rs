@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_proto::kuorum::v1::StoredPluginState;
-use kuorum_state::policy::backup::{BackupAction, BackupPlan, ExistingBackup, deletable, is_base, tip};
+use kuorum_state::policy::backup::{BackupAction, BackupPlan, ExistingBackup, deletable, is_base, mark_verified, tip};
 use kuorum_state::policy::deletion_hold::{DeletionHold, Request};
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 
@@ -211,11 +211,7 @@ impl<'a> BackupJob<'a> {
         let is_increment =
             matches!(&plan.action, BackupAction::Increment(base) if is_base(&self.backups, base, clock_ms));
         let taken = match newest {
-            Some(base) if is_increment => {
-                // The verification of an increment supersedes that of its base.
-                self.backups.iter_mut().filter(|backup| backup.id == base.id).for_each(|base| base.is_verified = false);
-                self.add(cluster, Some(&base), cause, &plan.reason)
-            }
+            Some(base) if is_increment => self.add(cluster, Some(&base), cause, &plan.reason),
             Some(base) => {
                 self.add(cluster, Some(&base), "the end of a chain, before a full backup", "");
                 self.add(cluster, None, cause, &plan.reason)
@@ -223,22 +219,21 @@ impl<'a> BackupJob<'a> {
             None if has_gap => self.add(cluster, None, "a gap: the changes since the last backup exceed the spool", ""),
             None => self.add(cluster, None, cause, &plan.reason),
         };
-        let taken = &mut self.backups[taken];
-        taken.is_verified = true;
-        cluster.report.backups[self.reported[&taken.id]].verified = true;
+        mark_verified(&mut self.backups, &taken);
+        cluster.report.backups[self.reported[&taken]].verified = true;
         self.newest = tip(&self.backups)
             .map(|tip| NewestBackup { backup: tip.clone(), written_bytes: cluster.store.written_bytes });
         self.refresh(cluster);
     }
 
-    /// Adds a backup to the target and to the report. Returns its position in the target.
+    /// Adds a backup to the target and to the report. Returns its id.
     fn add(
         &mut self,
         cluster: &mut Cluster<'_>,
         base: Option<&ExistingBackup>,
         cause: &'static str,
         reason: &str,
-    ) -> usize {
+    ) -> String {
         let at_ms = cluster.load.start_ms + cluster.now_ms;
         let revision = cluster.store.revision();
         let (kind, what, taken_ms, bytes) = match base {
@@ -278,9 +273,10 @@ impl<'a> BackupJob<'a> {
         });
         let position = self.backups.partition_point(|backup| backup.id < id);
         let taken_ms = name.taken_ms;
-        let backup = ExistingBackup { id, base, revision, index, branch: 0, taken_ms, bytes, is_verified: false };
+        let backup =
+            ExistingBackup { id: id.clone(), base, revision, index, branch: 0, taken_ms, bytes, is_verified: false };
         self.backups.insert(position, backup);
-        position
+        id
     }
 
     /// Follows a change of the backups.

@@ -54,7 +54,7 @@ pub struct ExistingBackup {
     pub branch: u64,
     pub taken_ms: u64,
     pub bytes: u64,
-    /// True once it was verified by a restore.
+    /// True once a restore has verified it, or a backup that builds on it.
     pub is_verified: bool,
 }
 
@@ -294,6 +294,15 @@ pub fn chain<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<Vec<&'a Exi
     chain.first().is_some_and(|first| first.base.is_none()).then_some(chain)
 }
 
+/// Records that a backup was restored. That verifies its bases too. Does nothing if one of them is missing.
+pub fn mark_verified(existing: &mut [ExistingBackup], id: &str) {
+    let chain = chain(existing, id).unwrap_or_default();
+    let positions: Vec<usize> = chain.iter().filter_map(|backup| position(existing, &backup.id)).collect();
+    for position in positions {
+        existing[position].is_verified = true;
+    }
+}
+
 /// The newest backup of the chain that the newest full backup begins.
 pub fn tip(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
     chain_from(existing, newest_full(existing)?).pop()
@@ -325,8 +334,11 @@ pub fn newest_full(existing: &[ExistingBackup]) -> Option<&ExistingBackup> {
 }
 
 fn find<'a>(existing: &'a [ExistingBackup], id: &str) -> Option<&'a ExistingBackup> {
-    let position = existing.binary_search_by(|backup| backup.id.as_str().cmp(id)).ok()?;
-    Some(&existing[position])
+    Some(&existing[position(existing, id)?])
+}
+
+fn position(existing: &[ExistingBackup], id: &str) -> Option<usize> {
+    existing.binary_search_by(|backup| backup.id.as_str().cmp(id)).ok()
 }
 
 /// A backup and all its bases, newest first. Ends early if one is missing.

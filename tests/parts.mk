@@ -118,7 +118,7 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
 	NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0 --config plugin-sdk/js/eslint.config.cjs \
-		$(filter plugin-sdk/%.js tests/suites/plugin/%.js,$(SCRIPTS))
+		$(filter plugin-sdk/%.js tests/suites/plugin/%.js tests/suites/docs/%.js,$(SCRIPTS))
 	$(NODE_TOOLS)/.bin/tsc --project plugin-sdk/js/jsconfig.json
 
 # Our own Go tools in the oracle: a WAL directory reader, a load generator on etcd's client, an image registry, a

@@ -1,5 +1,6 @@
 //! The recipes of the cookbook, as the page has them. Each does what its sentence says, and no slip in one goes unreported.
 
+mod agreement;
 mod mutations;
 mod year;
 

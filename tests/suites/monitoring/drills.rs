@@ -606,18 +606,18 @@ async fn restored_plugins() {
 async fn mass_deletion() {
     let target = tempfile::tempdir().unwrap();
     let mut site = Site::started(1, &[&format!("--backup-dir={}", target.path().display())]).await;
-    let enforce = |last: u32| {
-        let config = json!({ "keep": { "last": last, "hourly": 0, "daily": 0, "weekly": 0, "monthly": 0 } });
+    let enforce = |hours: u32| {
+        let config = json!({ "hourly": hours, "daily": 1, "weekly": 0, "monthly": 0 });
         format!(
             "kuorum plugin load builtin:backup-retention --config-json '{config}' && kuorum plugin activate backup-retention"
         )
     };
-    site.run(&enforce(100));
+    site.run(&enforce(24));
     for _ in 0..4 {
         site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
         site.run("kuorum backup now --full");
     }
-    site.run(&enforce(1));
+    site.run(&enforce(0));
     let problem = site.sees(&["backup-deletion"]).await;
     let commands = Vec::from_iter(problem["advice"].as_str().unwrap().split('`').skip(1).step_by(2));
     let [stop, accept] = commands[..] else { panic!("{problem}") };

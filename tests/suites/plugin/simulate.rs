@@ -23,7 +23,7 @@ const DONE_WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The start of both clocks: 2024-01-01T00:00:00Z. It is in the past, since the member's child processes have the true time.
-const START_S: u64 = 1_704_067_200;
+pub(crate) const START_S: u64 = 1_704_067_200;
 /// The member is looked at every 31 minutes, and gets one write 10 minutes after each look. Every decision of a plugin
 /// is minutes away from both, so a slow machine changes none.
 const ROUND_S: u64 = 31 * 60;
@@ -137,7 +137,7 @@ fn simulate(name: &str, words: &[&str]) -> Printed {
 }
 
 /// Whether a time of the simulation is at most this many seconds after the start.
-fn is_by(time_ms: &Value, seconds: u64) -> bool {
+pub(crate) fn is_by(time_ms: &Value, seconds: u64) -> bool {
     time_ms.as_u64().is_some_and(|ms| ms <= (START_S + seconds) * 1_000)
 }
 
@@ -228,8 +228,7 @@ async fn compare(Configured { name, config }: Configured) -> Decided {
 
     let backs_up = name == BACKS_UP.name;
     let target = format!("--backup-dir={}", backups.display());
-    // The first backup may come before the plugin, and then stays for its --backup-keep.
-    let flags = [target.as_str(), "--backup-keep=1h"];
+    let flags = [target.as_str()];
     let mut cluster = Cluster::new(&Subject::kuorum(), 1, if backs_up { &flags } else { &[] });
     let clock = ShortenedClock::of(&mut cluster.members[0]);
     cluster.start().await;
@@ -287,8 +286,8 @@ async fn three_members_follow_a_schedule_as_simulated_across_a_failover() {
     let load = LOAD.replace("31m", "1d").replace("10m", "30m").replace("members = 1", "members = 3");
     let report = bench.simulate(&bench.save("nightly.js", &script), &load, &["--for=5d"]).json();
     let backups = tempfile::tempdir().unwrap();
-    let flags = [&format!("--backup-dir={}", backups.path().display()), "--backup-keep=1h"];
-    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &flags);
+    let flags = [&format!("--backup-dir={}", backups.path().display())];
+    let mut cluster = Cluster::new(&Subject::kuorum(), 3, &flags.map(String::as_str));
     let clocks = Vec::from_iter(cluster.members.iter_mut().map(ShortenedClock::of));
     cluster.start().await;
     load_script(&cluster, 0, &script, &[]).json();

@@ -5,8 +5,9 @@
 //!                                   (real)     (real)
 //! ```
 //!
-//! The plugin runs in the real host. Its plans pass through the functions that a member's jobs call. The store, the
-//! members and the backup target are models: see [`store`]. Time jumps to the next time at which anything is due.
+//! The plugin runs in the real host. A member's own code builds its inputs, and decides what becomes of its plans. The
+//! store, the members and the backup target are models: see [`store`]. Time jumps to the next time at which anything is
+//! due.
 //!
 //! Nothing here reads a clock or draws a random number. The work is bounded, and a run that reaches the bound ends
 //! early.
@@ -24,7 +25,7 @@ use std::time::Duration;
 
 use kuorum_plugin_host::simulated::{InstanceUse, KeepsState, SimulatedCall, SimulatedPlugin};
 use kuorum_plugin_host::{ClusterMember, Ctx, PluginFailure, PolicyKind, PreparedPlugin, is_same_notice};
-use kuorum_proto::kuorum::v1::PluginNotice;
+use kuorum_proto::kuorum::v1::{PluginNotice, SpaceResponse};
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::compaction::CompactionSchedule;
 use kuorum_state::policy::held_back::HeldBack;
@@ -38,7 +39,7 @@ use self::load::Conditions;
 pub use self::load::{Load, ManualBackup, Pattern, Phase};
 use self::quota::QuotaJob;
 pub use self::report::{AlarmLevel, Event, EventKind, Report, Sample, SimulatedBackup, Tally};
-use self::store::StoreModel;
+use self::store::{DISK_FREE_BYTES, StoreModel};
 
 /// The kinds of plugins that can be simulated.
 pub const KINDS: [PolicyKind; 3] = [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::BackupSchedule];
@@ -234,10 +235,33 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Returns the ids of the members, each with whether it answers.
-    fn members(&self) -> impl Iterator<Item = (u64, bool)> + use<> {
-        let (count, is_one_down) = (self.load.members, self.conditions.is_member_down);
-        (1..=count).map(move |member| (member, !(is_one_down && member == count)))
+    fn member_ids(&self) -> Vec<MemberId> {
+        (1..=self.load.members).map(MemberId).collect()
+    }
+
+    /// Returns what the members answer when the leader asks for their sizes. A member that is down does not answer.
+    fn spaces(&self) -> Vec<(MemberId, SpaceResponse)> {
+        let lagging_watcher = self.store.watcher.filter(|needed| *needed <= self.store.revision().0);
+        let mut spaces = Vec::new();
+        for (position, member) in self.member_ids().into_iter().enumerate() {
+            let space = SpaceResponse {
+                db_bytes: self.store.db_bytes(position),
+                in_use_bytes: self.store.in_use_bytes(),
+                disk_free_bytes: DISK_FREE_BYTES,
+                slowest_watcher: lagging_watcher.unwrap_or(0),
+                p99_write_us: self.p99_write_us(),
+                ..SpaceResponse::default()
+            };
+            spaces.push((member, space));
+        }
+        if self.conditions.is_member_down {
+            spaces.pop();
+        }
+        spaces
+    }
+
+    fn p99_write_us(&self) -> u32 {
+        if self.writes_per_s > 0 { self.conditions.p99_write_us } else { 0 }
     }
 
     /// Returns the members that a schedule sees. They never change.

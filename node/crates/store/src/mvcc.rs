@@ -93,7 +93,6 @@ pub use startup::{LoadedCheckpoint, open, open_with};
 pub use store::{KvHash, Store};
 pub use store_part::StorePart;
 pub use touched_keys::TouchedKeys;
-#[cfg(any(test, feature = "testing"))]
 pub use usage::Usage;
 pub use versions::KeyVersions;
 pub use write_txn::WriteTxn;

@@ -5,20 +5,20 @@
 //! leader compacts nothing. While the enforced plugin gives no answer, history is kept until `plan::falls_back`.
 
 mod defragmentation;
+mod input;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kuorum_base::clock::{date, unix_ms};
 use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::{
-    CompactionResult, Ctx, Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PluginFailure, PluginState, PolicyKind,
+    CompactionResult, Input, LastBackup, LastRun, MemberSpace, Plan, PluginFailure, PluginState, PolicyKind,
     PreparedPlugin, notices_text,
 };
 use kuorum_proto::etcdserverpb::CompactionRequest;
 use kuorum_proto::kuorum::v1::{
-    PluginReleaseHistoryRequest, PluginStanding, SpaceResponse, StoredPluginState, TimelineMark, plugin_command,
+    PluginReleaseHistoryRequest, PluginStanding, SpaceResponse, StoredPluginState, plugin_command,
 };
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::clock_jump::ClockJump;
@@ -30,8 +30,9 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Term;
 
 use self::defragmentation::{check_space, defragment_round};
+pub(crate) use self::input::{LeaderStats, PlanningStats, versions};
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
-use super::plugin_state::{self, WithState};
+use super::plugin_state::WithState;
 use super::{JobContext, history_hold};
 use crate::loaded_plugins::{ActivePlugin, ScheduleKey, tail};
 
@@ -90,90 +91,12 @@ struct LastCompaction {
     is_done: bool,
 }
 
-/// The input that all compaction plugins of one poll share.
-pub(super) struct PlanningStats {
-    leader: MemberId,
-    pub(super) marks: Vec<TimelineMark>,
-    timeline: Vec<Mark>,
-    members: Vec<MemberSpace>,
-    slowest_watcher: Option<i64>,
-    p99_write_us: u32,
-    last: Option<LastRun>,
-    pub(super) verified: Option<LastBackup>,
-}
-
 #[derive(serde::Serialize)]
 struct RecordedInput<'a> {
     #[serde(flatten)]
     input: &'a Input<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     last_verified_backup: Option<LastBackup>,
-}
-
-impl PlanningStats {
-    pub(super) async fn collect(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Self {
-        let leader = context.consensus.status().leader.unwrap_or(context.member);
-        let members = context.members.without_standbys();
-        let spaces: BTreeMap<MemberId, SpaceResponse> = rpcs.spaces(members.clone()).await.into_iter().collect();
-        let marks = context.registry.timeline().marks();
-        let timeline = marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
-        let slowest_watcher = spaces.values().map(|space| space.slowest_watcher).filter(|needed| *needed > 0).min();
-        let p99_write_us = spaces.values().map(|space| space.p99_write_us).max().unwrap_or(0);
-        let members = members.into_iter().map(|member| space_of(member, leader, spaces.get(&member))).collect();
-        Self {
-            leader,
-            marks,
-            timeline,
-            members,
-            slowest_watcher,
-            p99_write_us,
-            last: None,
-            verified: context.loaded_plugins.last_verified_backup(),
-        }
-    }
-
-    pub(super) fn input(&self, context: &JobContext, ctx: Ctx) -> Input<'_> {
-        let store = context.store.get();
-        let sizes = store.sizes();
-        let recent = &metrics::get().recent;
-        let (_, quota_bytes) = context.admitter.space();
-        let live_keys = store.key_count();
-        Input {
-            ctx,
-            timeline: &self.timeline,
-            live_keys,
-            versions: versions(live_keys, &ctx),
-            db_bytes: sizes.allocated_bytes,
-            in_use_bytes: sizes.in_use_bytes,
-            quota_bytes,
-            writes_per_s: recent.writes_per_s(),
-            slowest_watcher: self.slowest_watcher,
-            backup_floor: None,
-            members: &self.members,
-            p99_write_us: self.p99_write_us,
-            p99_fsync_us: recent.fsyncs.p99_us(),
-            last: self.last,
-        }
-    }
-
-    /// Returns the revision that a plugin would compact to now. `None` if it compacts nothing or fails. The call has no
-    /// effect.
-    pub(super) fn would_compact_to(&self, context: &JobContext, plugin: &PreparedPlugin, ctx: Ctx) -> Option<Revision> {
-        let mut instance = plugin_state::preflight_instance(context, plugin, PolicyKind::Compaction).ok()?;
-        let input = Input { last: None, ..self.input(context, ctx) };
-        instance.compaction(&input, self.verified).ok()?.plan.compact_to.map(Revision)
-    }
-
-    pub(super) fn rails(&self, store: &Store, ctx: &Ctx) -> GuardRails<'_> {
-        let bounds = CompactionBounds::new(store.compacted(), store.revision(), &self.marks, ctx.now_ms);
-        GuardRails { bounds, members: &self.members, leader: self.leader, defrag_wait_ms: 0 }
-    }
-}
-
-fn space_of(member: MemberId, leader: MemberId, space: Option<&SpaceResponse>) -> MemberSpace {
-    let (leader, healthy) = (member == leader, space.is_some());
-    let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
-    MemberSpace { member: member.0, leader, healthy, db_bytes, in_use_bytes, disk_free_bytes }
 }
 
 impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
@@ -202,10 +125,9 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     }
 
     async fn collect_stats(&self) -> PlanningStats {
-        PlanningStats {
-            last: self.last.as_ref().map(|last| last.run),
-            ..PlanningStats::collect(&self.context, &self.rpcs).await
-        }
+        let mut stats = PlanningStats::collect(&self.context, &self.rpcs).await;
+        stats.last = self.last.as_ref().map(|last| last.run);
+        stats
     }
 
     fn call(
@@ -482,10 +404,4 @@ fn plan_text(plan: &Plan, allowed: Option<Revision>, clamped_by: Option<&str>) -
         }
     };
     format!("{compact}; defragment {} members; {}", plan.defragment.len(), plan.reason)
-}
-
-/// Returns an estimate of the versions in the store. Each revision since the compacted one left at least one.
-pub(crate) fn versions(live_keys: u64, ctx: &Ctx) -> u64 {
-    // The compacted revision is -1 before the first compaction.
-    live_keys + u64::try_from(ctx.revision - ctx.compact_revision.max(0)).unwrap_or(0)
 }

@@ -11,11 +11,13 @@ use kuorum_base::clock::unix_ms;
 use kuorum_base::size::size_text;
 use kuorum_base::{info, metrics, warn};
 use kuorum_plugin_host::quota::{Alarm, Decision, Input, MemberUsage, PrefixUsage, QuotaResult};
-use kuorum_plugin_host::{Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, notices_text};
-use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, quota_command};
+use kuorum_plugin_host::{Ctx, Manifest, PluginFailure, PluginState, PolicyKind, PreparedPlugin, notices_text};
+use kuorum_proto::kuorum::v1::{PrefixLimit, QuotaAlarm, QuotaDecision, SpaceResponse, quota_command};
 use kuorum_state::admission::Admitter;
+use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 use kuorum_state::policy::plan::{self, ScheduleFallback};
+use kuorum_store::mvcc::Usage;
 use kuorum_wal::Term;
 
 use super::JobContext;
@@ -127,17 +129,19 @@ impl<R> QuotaJob<R> {
 }
 
 pub(super) async fn usage(context: &JobContext, rpcs: &Arc<impl MemberRpcs>) -> Vec<MemberUsage> {
-    let members = context.members.without_standbys();
-    let usage = rpcs.spaces(members).await.into_iter().map(|(member, space)| MemberUsage {
-        member: member.0,
-        db_bytes: space.db_bytes,
-        in_use_bytes: space.in_use_bytes,
-        disk_free_bytes: space.disk_free_bytes,
-    });
-    usage.collect()
+    usage_of(&rpcs.spaces(context.members.without_standbys()).await)
 }
 
-/// Makes a plugin's input, and passes it to `call`.
+/// Returns the sizes in the members' answers.
+pub(crate) fn usage_of(answers: &[(MemberId, SpaceResponse)]) -> Vec<MemberUsage> {
+    let mut usage = Vec::new();
+    for &(MemberId(member), SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. }) in answers {
+        usage.push(MemberUsage { member, db_bytes, in_use_bytes, disk_free_bytes });
+    }
+    usage
+}
+
+/// Makes a plugin's input on this member, and passes it to `call`.
 pub(super) fn with_input(
     context: &JobContext,
     prepared: &PreparedPlugin,
@@ -151,20 +155,36 @@ pub(super) fn with_input(
         return Err(PluginFailure::Transient { text, retry_ms: 0 });
     }
     let store = context.store.get();
-    let prefixes = prepared.manifest().quota_prefixes().iter().map(|prefix| {
-        let usage = store.usage_below(&prefix.0);
-        PrefixUsage { prefix: &prefix.0, keys: usage.keys, bytes: usage.bytes }
-    });
-    let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
-    let input = Input {
-        ctx,
+    let stats = QuotaStats {
         quota_bytes: context.admitter.quota_bytes().unwrap_or(0),
         members,
-        prefixes: &prefixes,
+        usage_below: &|prefix| store.usage_below(prefix),
         growth_bytes_per_s: metrics::get().recent.growth_bytes_per_s(),
         raised: raised_alarm(&context.registry.quota().decision().unwrap_or_default(), context.alarms.no_space()),
     };
-    call(&input)
+    stats.with_input(prepared.manifest(), ctx, call)
+}
+
+/// The figures from which a quota plugin's input is made, on a member and in the simulator.
+pub(crate) struct QuotaStats<'a> {
+    pub(crate) quota_bytes: u64,
+    pub(crate) members: &'a [MemberUsage],
+    pub(crate) usage_below: &'a dyn Fn(&[u8]) -> Usage,
+    pub(crate) growth_bytes_per_s: i64,
+    pub(crate) raised: Alarm,
+}
+
+impl QuotaStats<'_> {
+    /// Makes the input for the plugin with this manifest, and passes it to `call`.
+    pub(crate) fn with_input<R>(&self, manifest: &Manifest, ctx: Ctx, call: impl FnOnce(&Input<'_>) -> R) -> R {
+        let Self { quota_bytes, members, usage_below, growth_bytes_per_s, raised } = *self;
+        let mut prefixes = Vec::new();
+        for prefix in manifest.quota_prefixes() {
+            let Usage { keys, bytes } = usage_below(&prefix.0);
+            prefixes.push(PrefixUsage { prefix: &prefix.0, keys, bytes });
+        }
+        call(&Input { ctx, quota_bytes, members, prefixes: &prefixes, growth_bytes_per_s, raised })
+    }
 }
 
 /// Returns the alarm that is active, whoever raised it.

@@ -1,17 +1,16 @@
 //! The compaction job on the virtual clock. [`crate::jobs::compaction_plan`] is the real one.
 
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
-use kuorum_plugin_host::{Input, LastBackup, LastRun, Mark, MemberSpace, Plan, PolicyKind};
+use kuorum_plugin_host::{LastBackup, LastRun, Plan, PolicyKind};
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
 use kuorum_state::policy::clock_jump::ClockJump;
 use kuorum_state::policy::plan::{self, CompactionBounds, HistoryKeeper};
-use kuorum_state::policy::timeline::{MarkScheduler, Timeline, revision_at};
+use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
 use kuorum_store::mvcc::revision::Revision;
 
-use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind, LEADER};
-use crate::jobs::compaction_plan::{CompactionStep, GuardRails, versions};
+use crate::jobs::compaction_plan::{CompactionStep, GuardRails, LeaderStats, PlanningStats};
 use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
 
 /// The speed of compactions and defragmentations: 100 MB a second.
@@ -27,6 +26,7 @@ pub(super) struct CompactionJob<'a> {
     marker: MarkScheduler,
     due_ms: u64,
     last: Option<LastRun>,
+    verified: Option<LastBackup>,
     /// The compaction that came with the last state.
     pending: Option<Revision>,
     defragments_from_ms: u64,
@@ -45,6 +45,7 @@ impl<'a> CompactionJob<'a> {
             marker,
             due_ms: 0,
             last: None,
+            verified: None,
             pending: None,
             defragments_from_ms: 0,
             failing_since_ms: None,
@@ -72,6 +73,10 @@ impl<'a> CompactionJob<'a> {
     /// Marks the timeline, and calls the plugin if it is due. Returns when it is due next.
     pub(super) fn poll(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         let revision = cluster.store.revision();
+        let taken_ms = cluster.clock_ms() - cluster.clock_ms() % VERIFIED_EVERY_MS;
+        if self.verified.is_none_or(|backup| backup.taken_ms != taken_ms) {
+            self.verified = Some(LastBackup { revision: revision.0, taken_ms });
+        }
         if let Some(mark) = self.marker.due(&self.timeline, revision, cluster.now_ms, || cluster.clock_ms()) {
             self.timeline.add_unstored(mark, revision, cluster.store.compacted);
             cluster.work += MARK_FUEL;
@@ -90,35 +95,19 @@ impl<'a> CompactionJob<'a> {
 
     /// Calls the plugin, and executes its plan. Returns the pause before the next call.
     fn call(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
-        let (ctx, store, marks) = (cluster.ctx(), &cluster.store, self.timeline.marks());
-        let timeline: Vec<Mark> =
-            marks.iter().map(|mark| Mark { revision: mark.revision, at_ms: mark.at_ms }).collect();
-        let space = |(position, (member, healthy)): (usize, (u64, bool))| {
-            let sizes = (store.db_bytes(position), store.in_use_bytes(), DISK_FREE_BYTES);
-            let (db_bytes, in_use_bytes, disk_free_bytes) = if healthy { sizes } else { (0, 0, 0) };
-            MemberSpace { member, leader: member == LEADER.0, healthy, db_bytes, in_use_bytes, disk_free_bytes }
-        };
-        let members: Vec<MemberSpace> = cluster.members().enumerate().map(space).collect();
-        let p99_write_us = if cluster.writes_per_s > 0 { cluster.conditions.p99_write_us } else { 0 };
-        let input = Input {
-            ctx,
-            timeline: &timeline,
+        let (ctx, store) = (cluster.ctx(), &cluster.store);
+        let mut stats = PlanningStats::new(LEADER, &cluster.member_ids(), &cluster.spaces(), self.timeline.marks());
+        stats.last = self.last;
+        let own = LeaderStats {
             live_keys: store.keys(),
-            versions: versions(store.keys(), &ctx),
             db_bytes: store.db_bytes(0),
             in_use_bytes: store.in_use_bytes(),
             quota_bytes: cluster.load.quota_bytes,
             writes_per_s: cluster.writes_per_s,
-            slowest_watcher: store.watcher.filter(|needed| *needed <= ctx.revision),
-            backup_floor: None,
-            members: &members,
-            p99_write_us,
-            p99_fsync_us: p99_write_us / 2,
-            last: self.last,
+            p99_fsync_us: cluster.p99_write_us() / 2,
         };
-        let taken_ms = ctx.now_ms - ctx.now_ms % VERIFIED_EVERY_MS;
-        let verified = revision_at(&marks, taken_ms).map(|revision| LastBackup { revision: revision.0, taken_ms });
-        let call = self.plugin.compaction(cluster.now_ms, &input, verified)?;
+
+        let call = self.plugin.compaction(cluster.now_ms, &stats.input_with(own, ctx), self.verified)?;
         let has_new_state = call.new_state.is_some();
         let (outcome, cpu_ms) = cluster.finish_call(PolicyKind::Compaction, call);
         self.failing_since_ms = outcome.is_err().then(|| self.failing_since_ms.unwrap_or(cluster.now_ms));
@@ -126,11 +115,11 @@ impl<'a> CompactionJob<'a> {
             Ok(plan) => plan,
             Err(failure) => return Ok(plan::on_grid_ms(retry_ms(&failure, cpu_ms), ctx.now_ms)),
         };
-        let bounds = self.bounds(cluster, &marks);
+        let bounds = self.bounds(cluster, &stats.marks);
         if has_new_state {
             self.pending = bounds.pending(plan.compact_to.map(Revision)).or(self.pending);
         }
-        Ok(self.execute(cluster, &plan, bounds, &members, cpu_ms))
+        Ok(self.execute(cluster, &plan, stats.rails_within(bounds), cpu_ms))
     }
 
     fn bounds(&mut self, cluster: &Cluster<'_>, marks: &[TimelineMark]) -> CompactionBounds {
@@ -147,17 +136,10 @@ impl<'a> CompactionJob<'a> {
         self.last = Some(LastRun { to: to.0, at_ms: cluster.clock_ms(), took_ms, freed_bytes });
     }
 
-    fn execute(
-        &mut self,
-        cluster: &mut Cluster<'_>,
-        plan: &Plan,
-        bounds: CompactionBounds,
-        members: &[MemberSpace],
-        cpu_ms: u64,
-    ) -> u64 {
+    fn execute(&mut self, cluster: &mut Cluster<'_>, plan: &Plan, rails: GuardRails<'_>, cpu_ms: u64) -> u64 {
         let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(now_ms);
-        let rails = GuardRails { bounds, members, leader: LEADER, defrag_wait_ms };
+        let rails = GuardRails { defrag_wait_ms, ..rails };
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         cluster.hold_back(held_back);
         if let Some(to) = clamped.to {
@@ -165,7 +147,8 @@ impl<'a> CompactionJob<'a> {
         }
         let mut took_ms = 0;
         for MemberId(member) in round.members {
-            let position = members.iter().position(|space| space.member == member).expect("the round has only members");
+            let position =
+                rails.members.iter().position(|space| space.member == member).expect("the round has only members");
             let freed_bytes = cluster.store.defragment(position);
             took_ms += cluster.store.in_use_bytes() / DISK_BYTES_PER_MS;
             self.defragments_from_ms = now_ms + took_ms + plan::throttle_ms(took_ms);

@@ -1,15 +1,14 @@
 //! The quota job on the virtual clock. [`crate::jobs::quota`] is the real one.
 
-use kuorum_plugin_host::quota::{Input, MemberUsage, PrefixUsage};
 use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_plugin_host::{Manifest, PolicyKind};
 use kuorum_proto::kuorum::v1::{QuotaAlarm, QuotaDecision};
 use kuorum_state::policy::plan;
+use kuorum_store::mvcc::Usage;
 
-use super::store::DISK_FREE_BYTES;
 use super::{Cluster, Event, EventKind};
 use crate::jobs::periodic_plugins::{POLL_INTERVAL, retry_ms};
-use crate::jobs::quota::{AlarmHold, alarm_text, raised_alarm};
+use crate::jobs::quota::{AlarmHold, QuotaStats, alarm_text, raised_alarm, usage_of};
 
 pub(super) struct QuotaJob<'a> {
     plugin: SimulatedPlugin<'a>,
@@ -35,26 +34,22 @@ impl<'a> QuotaJob<'a> {
     /// Calls the plugin, and applies its decision. Returns the pause before the next call.
     fn call(&mut self, cluster: &mut Cluster<'_>) -> Result<u64, KeepsState> {
         let (store, load) = (&cluster.store, cluster.load);
-        let (in_use_bytes, disk_free_bytes) = (store.in_use_bytes(), DISK_FREE_BYTES);
-        let usage = |(position, (member, answers)): (usize, (u64, bool))| {
-            answers.then(|| MemberUsage { member, db_bytes: store.db_bytes(position), in_use_bytes, disk_free_bytes })
+        let usage_below = |prefix: &[u8]| {
+            if load.prefix.starts_with(prefix) {
+                Usage { keys: store.keys(), bytes: store.live_bytes() }
+            } else {
+                Usage::default()
+            }
         };
-        let members: Vec<MemberUsage> = cluster.members().enumerate().filter_map(usage).collect();
-        let prefixes = self.manifest.quota_prefixes().iter().map(|prefix| {
-            let (keys, bytes) =
-                if load.prefix.starts_with(&prefix.0) { (store.keys(), store.live_bytes()) } else { (0, 0) };
-            PrefixUsage { prefix: &prefix.0, keys, bytes }
-        });
-        let prefixes: Vec<PrefixUsage<'_>> = prefixes.collect();
-        let input = Input {
-            ctx: cluster.ctx(),
+        let stats = QuotaStats {
             quota_bytes: load.quota_bytes,
-            members: &members,
-            prefixes: &prefixes,
+            members: &usage_of(&cluster.spaces()),
+            usage_below: &usage_below,
             growth_bytes_per_s: cluster.growth_bytes_per_s,
             raised: store.alarm(),
         };
-        let call = self.plugin.quota(cluster.now_ms, &input)?;
+
+        let call = stats.with_input(self.manifest, cluster.ctx(), |input| self.plugin.quota(cluster.now_ms, input))?;
         let (decision, cpu_ms) = match cluster.finish_call(PolicyKind::Quota, call) {
             (Ok(decision), cpu_ms) => (decision, cpu_ms),
             (Err(failure), cpu_ms) => return Ok(retry_ms(&failure, cpu_ms)),

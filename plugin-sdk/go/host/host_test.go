@@ -54,7 +54,7 @@ func TestAStreamedBodyComesBack(t *testing.T) {
 	if got, err := io.ReadAll(reader); err != nil || !bytes.Equal(got, content) {
 		t.Errorf("got %d bytes, %v", len(got), err)
 	}
-	if _, err := Send(Request{Headers: []Header{{"Authorization", "a"}}}); err != ErrHTTPDenied {
+	if _, err := Send(Request{Headers: []Header{{"Cookie", "a"}}}); err != ErrHTTPDenied {
 		t.Errorf("a header of the host: got %v", err)
 	}
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // Headers that only the host sets, or that would let a request exceed its grant. The list follows the Rust SDK's headers.rs.
-var forbiddenHeader = regexp.MustCompile(`^(host|authorization|content-length|transfer-encoding|connection|keep-alive|te|` +
+var forbiddenHeader = regexp.MustCompile(`^(host|content-length|transfer-encoding|connection|keep-alive|te|` +
 	`trailer|upgrade|expect|cookie|date|x-amz-(date|content-sha256|security-token)|` +
 	`(proxy-|x-amz-copy-source|x-amz-acl|x-amz-grant-|x-http-method).*|.*-copy-source)$`)
 

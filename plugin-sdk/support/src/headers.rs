@@ -1,9 +1,9 @@
 //! Headers that a plugin may not send. The host and the fakes share this list, so a test refuses what a cluster refuses.
 
-/// Headers that only the host sets.
-const OF_HOST: [&str; 15] = [
+/// Headers that only the host sets. `Authorization` is not among them, since it may carry the token of a login. The host
+/// refuses it if the grant's credentials set it.
+const OF_HOST: [&str; 14] = [
     "host",
-    "authorization",
     "content-length",
     "transfer-encoding",
     "connection",

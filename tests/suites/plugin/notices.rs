@@ -158,7 +158,8 @@ async fn nospace_reaches_each_alertmanager_and_a_webhook_with_a_secret_url() {
     let home = tempfile::tempdir().unwrap();
     let mock = Mock::start(|_| Reply::new(200, ""));
     let file = tempfile::NamedTempFile::new_in(home.path()).unwrap();
-    fs::write(&file, format!("[chat]\nserver = '{}'\nsecret_path = '/T0/hush?sig=a%2Fb'", mock.url())).unwrap();
+    let secrets = "secret_path = '/T0/hush?sig=a%2Fb'\nquery = { key = 'hush' }";
+    fs::write(&file, format!("[chat]\nserver = '{}'\n{secrets}", mock.url())).unwrap();
     let cluster =
         Cluster::started(&Subject::kuorum(), 1, &[&format!("--plugin-credentials={}", file.path().display())]).await;
     let grants = [("webhook", "services"), ("alertmanager", "a"), ("alertmanager-2", "b")];
@@ -166,7 +167,7 @@ async fn nospace_reaches_each_alertmanager_and_a_webhook_with_a_secret_url() {
     let script = recipe("quota-warning").replace("'none'", "'nospace'");
     load_script(&cluster, 0, &script, &[&hook, &first, &second, "--credentials=webhook=chat"]).json();
     ask(&cluster.members[0], &["activate", "quota-warning"]).json();
-    for target in ["/services/T0/hush?sig=a%2Fb", "/a/api/v2/alerts", "/b/api/v2/alerts"] {
+    for target in ["/services/T0/hush?key=hush&sig=a%2Fb", "/a/api/v2/alerts", "/b/api/v2/alerts"] {
         let has_alarm = |body: &[u8]| String::from_utf8_lossy(body).contains("puts are refused");
         eventually!(mock.asked().iter().any(|asked| asked.target == target && has_alarm(&asked.body)), "{target}");
     }

@@ -144,7 +144,7 @@ fn host_of(text: &str) -> Option<String> {
 }
 
 /// Canonicalizes a path. `None` if it does not begin with a slash, or could allow path traversal.
-fn canonical_path(path: &str) -> Option<String> {
+pub(crate) fn canonical_path(path: &str) -> Option<String> {
     let segments: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
     let mut canonical = String::with_capacity(path.len());
     for (at, segment) in segments.iter().enumerate() {

@@ -8,6 +8,10 @@
 //! [alerts]
 //! server = "https://alerts.example:8443"
 //! bearer = "..."
+//!
+//! [gateway]
+//! server = "https://storage.example"
+//! headers = { X-Api-Key = "..." }
 //! ```
 //!
 //! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the
@@ -33,6 +37,8 @@ use crate::aws::{self, AwsConfig, ReportedLocation};
 use crate::azure::AzureConfig;
 use crate::base_url::BaseUrl;
 use crate::error::ConfigError;
+use crate::login::Login;
+use crate::secret_fields::{SecretHeaders, SecretParameters};
 use crate::{EnvLookup, MetadataOutage, proxy};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -115,6 +121,14 @@ pub(crate) struct Credential {
     pub(crate) aws: Option<AwsConfig>,
     #[serde(default)]
     pub(crate) azure: Option<AzureConfig>,
+    /// Headers for every request.
+    #[serde(default)]
+    pub(crate) headers: SecretHeaders,
+    /// Query parameters for every request.
+    #[serde(default)]
+    pub(crate) query: SecretParameters,
+    #[serde(default)]
+    pub(crate) login: Option<Login>,
     /// For a URL of backups: the source that was found.
     #[serde(skip)]
     pub(crate) source_name: Option<String>,
@@ -125,9 +139,24 @@ pub(crate) struct Credential {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-struct BasicAuth {
+pub(crate) struct BasicAuth {
     user: String,
     password: String,
+}
+
+impl BasicAuth {
+    /// Returns the value of the header `Authorization`.
+    pub(crate) fn authorization(&self) -> String {
+        format!("Basic {}", self.encoded())
+    }
+
+    pub(crate) fn secrets(&self) -> [String; 2] {
+        [self.encoded(), self.password.clone()]
+    }
+
+    fn encoded(&self) -> String {
+        STANDARD.encode(format!("{}:{}", self.user, self.password))
+    }
 }
 
 impl CredentialSource {
@@ -305,21 +334,44 @@ impl Credential {
         if let Some(url) = self.proxy.as_deref().filter(|url| *url != proxy::NONE) {
             proxy::parse("proxy", url)?;
         }
-        let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some(), self.azure.is_some()];
-        match kinds.iter().filter(|is_there| **is_there).count() {
-            0 | 1 => Ok(()),
-            _ => Err(ConfigError::Invalid(
+        if self.authentications() > 1 {
+            return Err(ConfigError::Invalid(
                 "the entry has more than one of bearer, basic, aws and azure: keep one".to_owned(),
-            )),
+            ));
         }
+
+        let mut header_names = Vec::from_iter(self.sets_authorization().then_some("authorization"));
+        self.headers.validate(&header_names)?;
+        self.query.validate(&[])?;
+        header_names.extend(self.headers.names());
+        let parameter_names = Vec::from_iter(self.query.names());
+        let login = self.login.iter().try_for_each(|login| login.validate(&header_names, &parameter_names));
+        login.map_err(|error| error.within("login"))
+    }
+
+    /// Counts the kinds of authentication that the entry has.
+    fn authentications(&self) -> usize {
+        let kinds = [self.bearer.is_some(), self.basic.is_some(), self.aws.is_some(), self.azure.is_some()];
+        kinds.iter().filter(|is_there| **is_there).count()
+    }
+
+    /// Returns whether the header `Authorization` belongs to the entry's authentication.
+    pub(crate) fn sets_authorization(&self) -> bool {
+        self.authentications() > 0
+    }
+
+    /// Returns the secrets that every request has, as they are sent. Those of AWS and Azure are not among them.
+    pub(crate) fn secrets(&self) -> Vec<String> {
+        let token = self.bearer.clone().or_else(|| self.basic.as_ref().map(BasicAuth::encoded));
+        token.into_iter().chain(self.headers.secrets()).chain(self.query.secrets()).collect()
     }
 
     fn has_secret(&self) -> bool {
         let has_proxy_login = self.proxy.as_ref().is_some_and(|url| url.contains('@'));
         let has_aws_secret = self.aws.as_ref().is_some_and(AwsConfig::has_secret);
         let has_sas = self.azure.as_ref().is_some_and(AzureConfig::has_secret);
-        let has_token = self.bearer.is_some() || self.secret_path.is_some();
-        has_token || self.basic.is_some() || has_proxy_login || has_aws_secret || has_sas
+        let has_own_secret = self.secret_path.is_some() || self.login.is_some() || !self.secrets().is_empty();
+        has_own_secret || has_proxy_login || has_aws_secret || has_sas
     }
 
     /// Checks that these credentials may be sent to a URL.
@@ -336,10 +388,8 @@ impl Credential {
 
     /// Returns the value of the header `Authorization`, for `bearer` and `basic`.
     pub(crate) fn authorization(&self) -> Option<String> {
-        let basic = |BasicAuth { user, password }: &BasicAuth| {
-            format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
-        };
-        self.bearer.as_ref().map(|token| format!("Bearer {token}")).or_else(|| self.basic.as_ref().map(basic))
+        let bearer = self.bearer.as_ref().map(|token| format!("Bearer {token}"));
+        bearer.or_else(|| self.basic.as_ref().map(BasicAuth::authorization))
     }
 }
 
@@ -447,6 +497,40 @@ mod tests {
             write(&path, text, mode);
             let error = CredentialsFile::open(&path).err().unwrap().to_string();
             assert!(error.contains(part) && !error.contains("s3cret") && !error.contains('\n'), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_header_parameter_or_login_is_refused_without_its_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("credentials.toml");
+        let login = |fields: &str| format!("login = {{ method = 'POST', path = '/in', {fields} }}");
+        for (fields, part) in [
+            ("headers = 'X-Key: s3cret'".to_owned(), "line 3: headers must be a"),
+            ("headers = { X-Key = s3cret }".to_owned(), "line 3"),
+            ("headers = { X-Key = ['s3cret'] }".to_owned(), "line 3: X-Key must be a string in quotes"),
+            ("headers = { 'X-Key: s3cret' = 'a' }".to_owned(), "[a]: a header name is not valid"),
+            ("headers = { Host = 's3cret' }".to_owned(), "the header Host is reserved"),
+            ("headers = { content-length = 's3cret' }".to_owned(), "the header content-length is reserved"),
+            (r#"headers = { X-Key = "s3cret\r\nHost: b" }"#.to_owned(), "X-Key is empty, or has a line break"),
+            ("headers = { X-Key = 's3cret', x-key = 's3cret' }".to_owned(), "sets the header x-key twice"),
+            ("bearer = 's3cret'\nheaders.Authorization = 's3cret'".to_owned(), "the header Authorization twice"),
+            ("query = { 'key=s3cret' = '' }".to_owned(), "a parameter name is not valid"),
+            (r#"query = { key = "s3cret\n" }"#.to_owned(), "the parameter key has a line break"),
+            ("login = { path = '/in', json = 's3cret' }".to_owned(), "missing field `method`"),
+            ("login = { method = 'get', path = '/in' }".to_owned(), "[a]: login: method must be one of GET"),
+            ("login = { method = 'GET', path = '/in?key=s3cret' }".to_owned(), "without a server or a query"),
+            ("login = { method = 'GET', path = 'https://a/in' }".to_owned(), "without a server or a query"),
+            (login(r#"json = '{"key": s3cret}'"#), "login: json is not valid: expected value at line 1 column 9"),
+            (login("json = { key = 's3cret' }"), "json must be a string in quotes"),
+            (login("json = '{}', form = { key = 's3cret' }"), "json and form are both the body"),
+            (login("body = 's3cret'"), "unknown field `body`"),
+            (login("query.key = 's3cret'") + "\nquery.key = 's3cret'", "sets the parameter key twice"),
+            (login("basic = { user = 'a', password = 's3cret' }") + "\nbearer = 'a'", "which the entry sets too"),
+        ] {
+            write(&path, &format!("[a]\nserver = 'https://a'\n{fields}\n"), 0o600);
+            let error = CredentialsFile::open(&path).err().unwrap().to_string();
+            assert!(error.contains(part) && !error.contains("s3cret"), "{fields}: {error}");
         }
     }
 }

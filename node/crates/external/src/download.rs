@@ -8,18 +8,25 @@ use ureq::BodyReader;
 use crate::client::{HttpFailure, head_of};
 use crate::clock;
 use crate::messages::{HttpError, Request, Response};
+use crate::redaction::{Redactor, announces_document};
 use crate::server::{AuthorizedRequest, GrantedServer};
 
 /// The largest chunk of one read.
-const CHUNK_BYTES_MAX: u32 = 1 << 20;
-/// The methods whose response may be streamed. After others S3 may echo secrets with the status 200, and only a whole
-/// body can be redacted.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// The beginning of a body that shows whether it is a document.
+const SAMPLE_BYTES_MAX: usize = 64 << 10;
+/// The methods whose response may be streamed. After others S3 may send an error with the status 200, which only the
+/// whole body shows.
 const METHODS: [&str; 2] = ["GET", "PROPFIND"];
 
 /// A download in progress.
 pub struct StreamedDownload {
     request: AuthorizedRequest,
     body: BodyReader<'static>,
+    /// Empty if the body may be a backup.
+    redactor: Redactor,
+    /// The bytes that were received and redacted, and that the plugin has not read yet.
+    pending: Vec<u8>,
 }
 
 impl StreamedDownload {
@@ -39,28 +46,64 @@ impl StreamedDownload {
         if !METHODS.contains(&method.as_str()) {
             return Err(HttpFailure::denied(format!("only the response to {} can be streamed", METHODS.join(" or "))));
         }
-        let request = server.authorize(request, Some(body))?;
-        let client = request.client();
-        let head = client.request(method, &request.target, &request.headers)?;
-        let response = client.begin_download(&head, body)?;
+        let authorized = server.authorize(request, Some(body))?;
+        let client = authorized.client();
+        let head = client.request(method, &authorized.target, &authorized.headers)?;
+        let response = client.begin_download(&head, authorized.body(request));
+        let response = response.map_err(|failure| authorized.screen_failure(failure))?;
         let head = head_of(&response);
-        let mut download = Self { request, body: response.into_body().into_reader() };
+        let body = response.into_body().into_reader();
+        let mut download = Self { request: authorized, body, redactor: Redactor::default(), pending: Vec::new() };
         if head.status < 300 {
+            download.choose_redactor(&head)?;
             return Ok((download.request.screen(head), Some(download)));
         }
-        let body = download.read(CHUNK_BYTES_MAX)?;
+        let body = download.receive(CHUNK_BYTES_MAX)?;
         Ok((download.request.screen(Response { body, ..head }), None))
+    }
+
+    /// Has the body of a successful response redacted, unless it may be a backup.
+    fn choose_redactor(&mut self, head: &Response) -> Result<(), HttpFailure> {
+        let redactor = self.request.success_redactor();
+        let mut sample = head.clone();
+        if !redactor.is_empty() && announces_document(head) {
+            sample.body = self.receive(SAMPLE_BYTES_MAX)?;
+        }
+        if !self.request.may_be_backup(&sample) {
+            self.redactor = redactor;
+        }
+        self.pending = self.redactor.redact(sample.body);
+        Ok(())
     }
 
     /// Returns the next `max` bytes, and fewer only at the end. A body that breaks off is an error.
     pub fn read(&mut self, max: u32) -> Result<Vec<u8>, HttpFailure> {
+        let max = (max as usize).clamp(1, CHUNK_BYTES_MAX);
+        if self.redactor.is_empty() && self.pending.is_empty() {
+            return self.receive(max);
+        }
+        // A secret may begin in this chunk and end in the next.
+        let wanted = max + self.redactor.match_bytes_max();
+        while self.pending.len() < wanted {
+            let received = self.receive(wanted)?;
+            if received.is_empty() {
+                break;
+            }
+            self.pending = self.redactor.redact([self.pending.as_slice(), &received].concat());
+        }
+        Ok(self.pending.drain(..max.min(self.pending.len())).collect())
+    }
+
+    /// Receives the next `max` bytes from the server, and fewer only at the end.
+    fn receive(&mut self, max: usize) -> Result<Vec<u8>, HttpFailure> {
         let (client, began) = (self.request.client(), clock::now());
-        let (mut chunk, mut filled) = (vec![0; max.clamp(1, CHUNK_BYTES_MAX) as usize], 0);
+        let (mut chunk, mut filled) = (vec![0; max], 0);
         while filled < chunk.len() {
             if clock::now().saturating_duration_since(began) > client.timeout() {
                 return Err(HttpFailure::new(HttpError::Timeout, "the server sends the body too slowly"));
             }
-            match self.body.read(&mut chunk[filled..]).map_err(|error| client.failure(error.into()))? {
+            let count = self.body.read(&mut chunk[filled..]);
+            match count.map_err(|error| self.request.screen_failure(client.failure(error.into())))? {
                 0 => break,
                 count => filled += count,
             }

@@ -65,7 +65,7 @@ impl fmt::Display for UrlError {
             }
             Self::HasQuery => f.write_str(
                 "the URL must not contain a query: a SAS token goes into the credentials file, and so does a \
-                 webhook's secret, as secret_path",
+                 webhook's secret, as secret_path, or another secret parameter, as query",
             ),
             Self::Port => write!(f, "the URL's port is not valid: {ADVICE}"),
             Self::Host => write!(f, "the URL's host is not valid: {ADVICE}"),

@@ -17,10 +17,13 @@ use parking_lot::Mutex;
 use crate::aws::{BucketLocation, ReportedLocation, SigV4Signer, UnsignedRequest};
 use crate::azure::{AzureLogin, SasToken};
 use crate::base_url::{BaseUrl, RequestTarget};
-use crate::client::{HttpClient, HttpFailure, HttpRoute};
+use crate::client::{HttpClient, HttpFailure, HttpRoute, header};
 use crate::credentials::{Credential, CredentialSource};
 use crate::error::ConfigError;
+use crate::login::Login;
 use crate::messages::{Request, Response};
+use crate::redaction::{Redactor, is_document};
+use crate::secret_fields::refuse_header;
 use crate::{env_var, proxy, webdav};
 
 /// The request timeout, unless the credentials set one. A part of a backup has some megabytes.
@@ -28,6 +31,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const HEADERS_MAX: usize = 32;
 /// Headers that end with a secret.
 const SECRET_HEADERS: [&str; 3] = ["authorization", "proxy-authorization", "x-amz-security-token"];
+/// The shortest secret that is hidden in a successful response. A shorter one would damage tokens and names by chance.
+const SUCCESS_SECRET_BYTES_MIN: usize = 6;
+/// The methods that may download a backup. Dropbox, for one, uses POST.
+const DOWNLOAD_METHODS: [&str; 2] = ["GET", "POST"];
 
 /// A server that a plugin may send requests to.
 pub struct GrantedServer {
@@ -60,6 +67,10 @@ pub(crate) struct AuthorizedRequest {
     /// Whether the credentials are an entry of the file, which only its own server may get.
     is_host_fixed: bool,
     sas: Option<Arc<SasToken>>,
+    /// `None` unless the request is the login of the credentials.
+    login_body: Option<Vec<u8>>,
+    /// Whether the response may be a backup.
+    may_download: bool,
     pub(crate) target: RequestTarget,
     pub(crate) headers: Vec<(String, String)>,
 }
@@ -114,7 +125,8 @@ impl GrantedServer {
     fn send_once(&self, request: &Request) -> Result<Response, HttpFailure> {
         let authorized = self.authorize(request, Some(&request.body))?;
         let AuthorizedRequest { target, headers, .. } = &authorized;
-        let response = authorized.client().send(&request.method, target, headers, &request.body)?;
+        let response = authorized.client().send(&request.method, target, headers, authorized.body(request));
+        let response = response.map_err(|failure| authorized.screen_failure(failure))?;
         // The server decides whether a token has expired, since this member's clock may be wrong.
         let refused = authorized.sas.as_ref().filter(|_| response.status == 403);
         match refused.and_then(|sas| sas.expiry(clock::unix_ms())) {
@@ -129,12 +141,27 @@ impl GrantedServer {
         let mut headers = webdav::confine(&self.base_url, &request.headers)?;
         let session = self.session().map_err(HttpFailure::no_credentials)?;
         let (method, authority) = (request.method.as_str(), &session.base_url.authority());
+
+        let mut login_body = None;
+        if let Some(entry) = &session.credential {
+            check_headers(entry, &headers)?;
+            if let Some(login) = entry.login.as_ref().filter(|login| login.matches(method, &target)) {
+                login_body = Some(login.complete(&mut target, &mut headers, body)?);
+            }
+            entry.headers.add_to(&mut headers)?;
+            entry.query.add_to(&mut target)?;
+        }
+        let may_download = login_body.is_none() && body.is_some() && DOWNLOAD_METHODS.contains(&method);
+
+        // A signature covers all of the above, so it comes last.
+        let body = login_body.as_deref().or(body);
         let added =
             session.headers(&UnsignedRequest { method, authority, target: &target, headers: &headers, body })?;
         headers.extend(added);
         let sas = session.azure.as_ref().map(|azure| azure.authorize(&mut target, &mut headers)).transpose()?.flatten();
         let is_host_fixed = matches!(self.secrets, Some(CredentialSource::Entry { .. }));
-        Ok(AuthorizedRequest { session, location: Arc::clone(&self.location), is_host_fixed, sas, target, headers })
+        let location = Arc::clone(&self.location);
+        Ok(AuthorizedRequest { session, location, is_host_fixed, sas, login_body, may_download, target, headers })
     }
 
     fn check(&self, request: &Request) -> Result<RequestTarget, HttpFailure> {
@@ -206,6 +233,11 @@ impl AuthorizedRequest {
         &self.session.client
     }
 
+    /// Returns the body to send: the login's, or else the plugin's.
+    pub(crate) fn body<'a>(&'a self, request: &'a Request) -> &'a [u8] {
+        self.login_body.as_deref().unwrap_or(&request.body)
+    }
+
     /// Returns whether the request is signed with SigV4.
     pub(crate) fn is_signed(&self) -> bool {
         self.session.signer.is_some()
@@ -220,17 +252,47 @@ impl AuthorizedRequest {
             // Any response may have a URL in a header.
             response.headers.iter_mut().for_each(|(_, value)| *value = sas.redact(value));
         }
-        // Only errors are redacted. A downloaded backup must stay intact, even if it contains the secret.
-        if response.status >= 300 || is_late_error(&response) {
-            let sent = self.headers.iter().chain(self.client().headers());
-            sent.filter(|(name, _)| SECRET_HEADERS.contains(&name.as_str()))
-                .filter_map(|(_, value)| value.split_whitespace().last())
-                .for_each(|secret| redact(secret, &mut response));
-            if let Some(sas) = &self.sas {
-                response.body = sas.redact(&String::from_utf8_lossy(&response.body)).into_bytes();
-            }
+        let is_error = response.status >= 300 || is_late_error(&response);
+        let redactor = if is_error { self.error_redactor() } else { self.success_redactor() };
+        if is_error || !self.may_be_backup(&response) {
+            response.body = redactor.redact(response.body);
+        }
+        response.headers.iter_mut().for_each(|(_, value)| *value = redactor.redact_text(value));
+        if let Some(sas) = self.sas.as_ref().filter(|_| is_error) {
+            response.body = sas.redact(&String::from_utf8_lossy(&response.body)).into_bytes();
         }
         response
+    }
+
+    /// Removes secrets from a failure, whose text may quote the URL or a malformed response.
+    pub(crate) fn screen_failure(&self, failure: HttpFailure) -> HttpFailure {
+        HttpFailure { text: self.error_redactor().redact_text(&failure.text), ..failure }
+    }
+
+    /// Returns whether the body of a successful response may be a backup. That must stay intact, even if it contains a
+    /// secret.
+    pub(crate) fn may_be_backup(&self, response: &Response) -> bool {
+        self.may_download && !is_document(response)
+    }
+
+    /// Returns the redactor for a successful response. It knows only the secrets that this request has.
+    pub(crate) fn success_redactor(&self) -> Redactor {
+        let Some(entry) = &self.session.credential else { return Redactor::default() };
+        let login = entry.login.iter().filter(|_| self.login_body.is_some());
+        let secrets = entry.secrets().into_iter().chain(login.flat_map(Login::secrets));
+        Redactor::new(secrets.filter(|secret| secret.len() >= SUCCESS_SECRET_BYTES_MIN))
+    }
+
+    fn error_redactor(&self) -> Redactor {
+        let sent = self.headers.iter().chain(self.client().headers());
+        let sent = sent.filter(|(name, _)| SECRET_HEADERS.iter().any(|secret| secret.eq_ignore_ascii_case(name)));
+        let last_words = sent.filter_map(|(_, value)| value.split_whitespace().last());
+        let mut secrets = Vec::from_iter(last_words.map(str::to_owned));
+        if let Some(entry) = &self.session.credential {
+            secrets.extend(entry.secrets());
+            secrets.extend(entry.login.iter().flat_map(Login::secrets));
+        }
+        Redactor::new(secrets)
     }
 
     fn adopt_region(&self, response: &Response) {
@@ -253,6 +315,20 @@ impl ServerSession {
     }
 }
 
+/// Refuses the headers that a plugin may not send with these credentials.
+fn check_headers(entry: &Credential, headers: &[(String, String)]) -> Result<(), HttpFailure> {
+    if entry.sets_authorization() {
+        refuse_header(headers, "Authorization")?;
+    }
+    let has_secret_fields = entry.headers.names().chain(entry.query.names()).next().is_some();
+    if has_secret_fields && header(headers, "accept-encoding").is_some_and(|encoding| encoding != "identity") {
+        return Err(HttpFailure::denied(
+            "the header Accept-Encoding is not allowed: secrets can't be removed from a compressed response",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns whether a 200 holds an error of S3, which may send its status before it knows the outcome.
 fn is_late_error(response: &Response) -> bool {
     let body = response.body.trim_ascii_start();
@@ -260,13 +336,8 @@ fn is_late_error(response: &Response) -> bool {
     is_xml && std::str::from_utf8(body).is_ok_and(|text| text.contains("<Error"))
 }
 
-/// Redacts a secret from an error response. S3 echoes the request there, as text and as hexadecimal bytes.
-fn redact(secret: &str, response: &mut Response) {
-    let bytes = secret.bytes().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
-    let redacted = |text: &str| text.replace(&bytes, "*").replace(secret, "*");
-    response.body = redacted(&String::from_utf8_lossy(&response.body)).into_bytes();
-    response.headers.iter_mut().for_each(|(_, value)| *value = redacted(value));
-}
+#[cfg(test)]
+mod secret_tests;
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -336,7 +407,7 @@ pub(crate) mod tests {
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
         let base_url = BaseUrl::parse(&format!("http://127.0.0.1:{port}/a")).unwrap();
         let secrets = CredentialSource::Entry { file: CredentialsFile::open(&file).unwrap(), name: "one".to_owned() };
-        GrantedServer::new(base_url, ["GET", "PUT"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
+        GrantedServer::new(base_url, ["GET", "PUT", "POST"].map(str::to_owned).to_vec(), Some(secrets)).unwrap()
     }
 
     pub(crate) fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> Request {

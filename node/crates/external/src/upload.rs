@@ -104,6 +104,7 @@ impl StreamedUpload {
                 Ok(()) => client.upload(&thread_agent, request.map(|()| SendBody::from_reader(&mut body))),
                 Err(error) => Err(client.failure(error.into())),
             };
+            let response = response.map_err(|failure| authorized.screen_failure(failure));
             // The upload may have been dropped.
             done.send(response.map(|response| authorized.screen(response))).ok();
         });

@@ -22,6 +22,11 @@ const FORMS: &str = "write s3://BUCKET/PREFIX, azure://ACCOUNT/CONTAINER/PREFIX,
                      plugin://COMPONENT, or the path of a directory";
 const HAS_SECRET: &str = "the URL has a user or a secret, which logs and `kuorum status` would show: leave it out, and \
                           put the credentials into the environment";
+/// Only the built-in targets get credentials from the environment.
+const PLUGIN_HAS_SECRET: &str = "the URL has a user or a secret, which logs and `kuorum status` would show: move it \
+                                 to an entry of the credentials file, and add credentials.SERVER=ENTRY to the URL; \
+                                 name that file by --plugin-credentials on a member, or by --credentials-file in a \
+                                 command";
 
 /// The parameters of each built-in target. All but `credentials`, `endpoint` and `region` configure the plugin.
 const S3_PARAMETERS: &[&str] = &[
@@ -75,7 +80,7 @@ impl Place {
         // A secret key may contain a slash, so the `@` may come after one.
         let has_user = !has_path_only && has_user(location);
         if has_user || has_secret(query) {
-            return Err(HAS_SECRET.to_owned());
+            return Err(if scheme == "plugin" { PLUGIN_HAS_SECRET } else { HAS_SECRET }.to_owned());
         }
         if rest.contains(|character: char| character == '#' || character.is_control()) {
             return Err("the URL has a # or a control character: remove it, or percent-encode it".to_owned());
@@ -247,11 +252,11 @@ mod tests {
             "azure://a/b?sv=2022&sig=hunter2",
             "azure://a/b?endpoint=https://host?sig=hunter2",
             "webdav://me:hunter2@host/a",
-            "plugin://a.wasm?api-key=hunter2",
             "https://host/a?sig=hunter2",
         ] {
             assert_eq!(Place::parse_destination(text), Err(HAS_SECRET.to_owned()), "{text}");
         }
+        assert_eq!(Place::parse_destination("plugin://a.wasm?api-key=hunter2"), Err(PLUGIN_HAS_SECRET.to_owned()));
     }
 
     #[test]

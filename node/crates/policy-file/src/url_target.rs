@@ -127,8 +127,10 @@ impl UrlTarget {
         let credentials = parameters.take("credentials").unwrap_or_default();
         let mut granted = PluginOutside::default();
         for name in manifest.server_names() {
-            let grant = |url| PluginHttpGrant { name: name.to_owned(), url, credentials: credentials.clone() };
-            granted.http.extend(parameters.take(name).map(grant));
+            let Some(url) = parameters.take(name) else { continue };
+            // An entry is for one server, and a login may be at another server than the storage.
+            let credentials = parameters.take(&format!("credentials.{name}")).unwrap_or_else(|| credentials.clone());
+            granted.http.push(PluginHttpGrant { name: name.to_owned(), url, credentials });
         }
         let mut directories = BTreeMap::new();
         for name in manifest.files.iter().map(|asked| &asked.name) {

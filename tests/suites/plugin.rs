@@ -18,7 +18,7 @@ mod full_store;
 mod golden;
 mod guard_enforcement;
 mod joining_members;
-mod languages;
+pub(crate) mod languages;
 mod lifecycle;
 mod machines;
 mod mixed_load;

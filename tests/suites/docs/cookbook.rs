@@ -2,6 +2,7 @@
 
 mod agreement;
 mod mutations;
+mod swift;
 mod year;
 
 use kuorum_proto::etcdserverpb as pb;

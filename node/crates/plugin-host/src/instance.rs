@@ -21,6 +21,7 @@ use wasmtime::{Store, Trap, UpdateDeadline};
 use super::PolicyKind;
 use super::admission::{Ctx, ReadKey};
 use super::advice::{self, Limit};
+use super::backtrace;
 use super::bindings::exports::kuorum::policy::{
     admission, backup_schedule, backup_target, compaction, lifecycle, quota,
 };
@@ -600,6 +601,9 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
         (None, None) => cause,
     };
     // The functions of a runtime mean nothing to the author. It describes a crash in the plugin's own language.
-    let backtrace = if store.data().plugin.has_runtime { &store.data().wasi.errors() } else { backtrace };
-    PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(backtrace) }
+    let backtrace = match store.data().plugin.has_runtime {
+        true => store.data().wasi.errors(),
+        false => backtrace::demangle(backtrace, error),
+    };
+    PluginFailure::Trapped { cause: one_line(&cause), backtrace: one_line(&backtrace) }
 }

@@ -21,6 +21,7 @@
 mod admission;
 mod advice;
 mod author;
+mod backtrace;
 mod backup_schedule;
 mod backup_target;
 mod bindings;

@@ -136,7 +136,7 @@ fn no_command_succeeds_without_doing_its_work() {
 #[test]
 fn unusual_arguments_reach_their_command() {
     for (line, part) in [
-        ("plugin test -x.wasm", r#"component: "-x.wasm""#),
+        ("plugin test -x.wasm", r#"component: File("-x.wasm")"#),
         ("plugin build --path=", r#"path: """#),
         ("snapshot save f --timeout 3s -w json", "timeout: 3s"),
         ("snapshot status help --timeout 3s", r#"file: "help""#),

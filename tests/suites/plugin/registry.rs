@@ -13,6 +13,7 @@ use kuorum_tests::subject::{Subject, oracle};
 use serde_json::json;
 
 use crate::plugin::inspected;
+use crate::plugin::workbench::{Workbench, answers};
 
 /// A running `tests/tools/oracle/registry`. It ends when dropped.
 struct Registry {
@@ -75,6 +76,24 @@ async fn a_pushed_plugin_is_loaded_by_its_tag_and_pinned_to_its_digest() {
     assert!(unknown.refusal().contains("the registry answers 404"), "{unknown:?}");
     let away = ask(member, &["load", "oci://localhost:1/a:1"]);
     assert!(away.refusal().contains("localhost:1: can't connect"), "{away:?}");
+}
+
+#[test]
+#[ignore = "needs Go"]
+fn a_pushed_plugin_is_tested_and_simulated_like_its_file() {
+    let registry = Registry::start(&[]);
+    let path = golden_path("tiny-compaction");
+    let (file, tag) = (path.to_str().unwrap(), registry.reference("tiny:1"));
+    plugin(&["push", file, &tag, "--output", "json"]).json();
+
+    let bench = Workbench::new();
+    let config = r#"--config-json={"revisions": 10}"#;
+    let [pulled, local] = [&tag, file].map(|component| bench.run(&["test", component, config]));
+    assert!(pulled.err.contains(&format!("pulled {tag} as ")), "{pulled:?}");
+    assert_eq!(answers(&pulled), answers(&local));
+    assert_eq!(bench.run(&["simulate", &tag, config, "--for=1h"]).json()["plugin"], "tiny-compaction");
+    let unknown = bench.run(&["test", &registry.reference("tiny:2")]);
+    assert!(unknown.refusal().contains("the registry answers 404"), "{unknown:?}");
 }
 
 #[test]

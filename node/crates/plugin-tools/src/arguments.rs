@@ -168,9 +168,9 @@ pub(super) struct PushArgs {
 
 #[derive(Args, Debug)]
 pub(super) struct TestArgs {
-    /// The component: a file, or builtin:NAME.
-    #[arg(value_name = "FILE")]
-    pub(super) component: PathBuf,
+    /// The component: a file, builtin:NAME, or oci://REGISTRY/NAME:TAG.
+    #[arg(value_name = "FILE", value_parser = location)]
+    pub(super) component: ComponentLocation,
     /// The test cases, in JSON (default: derived from the manifest).
     #[arg(long, value_name = "FILE")]
     pub(super) questions: Option<PathBuf>,
@@ -222,9 +222,9 @@ impl From<LimitFlags> for PluginLimits {
 /// A component that runs locally, without servers or directories.
 #[derive(Args, Debug)]
 pub(super) struct LocalPlugin {
-    /// The component: a file, or builtin:NAME.
-    #[arg(value_name = "FILE")]
-    pub(super) component: PathBuf,
+    /// The component: a file, builtin:NAME, or oci://REGISTRY/NAME:TAG.
+    #[arg(value_name = "FILE", value_parser = location)]
+    pub(super) component: ComponentLocation,
     #[command(flatten)]
     pub(super) config: ConfigFlags,
     #[command(flatten)]
@@ -245,15 +245,15 @@ pub(super) struct ReplayArgs {
     /// The recording.
     #[arg(value_name = "FILE")]
     pub(super) recording: PathBuf,
-    /// The component to run.
-    #[arg(long, value_name = "COMPONENT")]
-    new: PathBuf,
+    /// The component to run: a file, builtin:NAME, or oci://REGISTRY/NAME:TAG.
+    #[arg(long, value_name = "COMPONENT", value_parser = location)]
+    new: ComponentLocation,
     /// The name of the plugin in the recording (default: the manifest's).
     #[arg(long = "as", value_name = "NAME")]
     pub(super) alias: Option<String>,
     /// Compare with this component instead of the recorded outcomes.
-    #[arg(long, value_name = "COMPONENT")]
-    old: Option<PathBuf>,
+    #[arg(long, value_name = "COMPONENT", value_parser = location)]
+    old: Option<ComponentLocation>,
     #[command(flatten)]
     config: ConfigFlags,
     /// The old component's configuration, if it differs. Without --old, the new component runs with both
@@ -497,7 +497,8 @@ mod tests {
             let PluginCommand::Replay(replay) = command(&format!("replay r --new n {flags}")) else {
                 panic!("{flags}")
             };
-            assert_eq!(replay.plugins().1.map(|old| (old.component, old.config.config)), expected, "{flags}");
+            let old = replay.plugins().1.map(|old| (old.component.to_string(), old.config.config));
+            assert_eq!(old, expected, "{flags}");
         }
     }
 }

@@ -31,7 +31,7 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<()> {
         None => MemoryKv::default(),
     };
     let host = LocalHost::start(stored)?;
-    let prepared = host.prepare_file(&bench.tried)?;
+    let prepared = host.prepare(&bench.tried)?;
     let inputs = match &bench.recording {
         Some(path) => recorded_inputs(path, &prepared)?,
         None => suggested_inputs(&prepared),
@@ -39,7 +39,7 @@ pub(super) fn bench(output: OutputFormat, bench: &BenchArgs) -> Result<()> {
     if inputs.is_empty() {
         bail!(
             "there are no inputs to call {} with: use --recording with a file that has inputs for this plugin",
-            bench.tried.component.display()
+            bench.tried.component
         );
     }
     let mut series = Vec::new();

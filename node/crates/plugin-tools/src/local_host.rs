@@ -1,12 +1,14 @@
-//! A plugin host on the author's machine, for `bench` and `replay`.
+//! A plugin host on the author's machine, and the components that it runs.
 
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
+use bytes::Bytes;
 use kuorum_base::logging::{self, Level, LogConfig, LogFormat, LogOutput};
+use kuorum_client::block_on;
 use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_plugin_host::{Compiler, MemoryKv, PluginHost, PreparedPlugin, describe_component};
-use kuorum_policy_file::content::{read, source};
+use kuorum_policy_file::content::{ComponentLocation, fetch, source};
 use kuorum_proto::kuorum::v1::PluginOutside;
 
 use super::arguments::LocalPlugin;
@@ -26,15 +28,21 @@ impl LocalHost {
         Ok(Self { host, _cache: cache })
     }
 
-    /// Prepares the plugin in a file, and lets it read all prefixes that it requests.
-    pub(super) fn prepare_file(&self, plugin: &LocalPlugin) -> Result<PreparedPlugin> {
-        let shown = plugin.component.display();
-        let component = read(&plugin.component)?;
+    /// Prepares a plugin, and lets it read all prefixes that it requests.
+    pub(super) fn prepare(&self, plugin: &LocalPlugin) -> Result<PreparedPlugin> {
+        let shown = &plugin.component;
+        let component = read_component(&plugin.component)?;
         let (manifest, _) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
         let source =
             source(&manifest, component, plugin.config.text()?, PluginOutside::default(), plugin.limits.into());
         self.host.prepare(&source).map_err(|problem| anyhow!("{shown}: {problem}"))
     }
+}
+
+/// Reads a component from any place that `load` takes. For commands that have no async runtime.
+pub(super) fn read_component(location: &ComponentLocation) -> Result<Bytes> {
+    let (component, _source) = block_on(fetch(location))?;
+    Ok(component)
 }
 
 /// Sends log lines of this level and above to standard error.

@@ -52,13 +52,13 @@ pub(super) fn replay(output: OutputFormat, replay: &ReplayArgs) -> Result<ExitCo
     let has_keys = summary.counts.keys > 0;
     let host = LocalHost::start(summary.keys)?;
     let (new, old) = replay.plugins();
-    let new = host.prepare_file(&new)?;
+    let new = host.prepare(&new)?;
     if !has_keys && !new.manifest().kv_read.is_empty() {
         output::say("the plugin reads keys, and the recording has none: record with --kv-read");
     } else if new.manifest().reads_written_keys {
         output::say("if a rule uses old values, it sees only those that `record --kv-read` saved at the start");
     }
-    let old = old.map(|old| host.prepare_file(&old)).transpose()?;
+    let old = old.map(|old| host.prepare(&old)).transpose()?;
     let name = replay.alias.clone().unwrap_or_else(|| new.manifest().name.clone());
     let new = Instances::of(&new);
     let old = old.as_ref().map(Instances::of);

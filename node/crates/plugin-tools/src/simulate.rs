@@ -19,7 +19,7 @@ use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
 use kuorum_policy::plugin_simulator::{self, EventKind, Report};
-use kuorum_policy_file::content::{self, source};
+use kuorum_policy_file::content::source;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -27,7 +27,7 @@ use serde::Serialize;
 use self::description::LoadDescription;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
-use super::local_host::init_logging;
+use super::local_host::{init_logging, read_component};
 
 /// The number of the plugin's own error lines that are shown.
 const ERRORS_MAX: usize = 5;
@@ -72,8 +72,8 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     if is_svg_output && format == OutputFormat::Json {
         bail!("JSON and SVG can't both go to standard output: name a file with --svg");
     }
-    let shown = args.plugin.component.display();
-    let component = content::read(&args.plugin.component)?;
+    let shown = &args.plugin.component;
+    let component = read_component(&args.plugin.component)?;
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     let kinds = simulated_kinds(&kinds).with_context(|| manifest.name.clone())?;
     let mut recorded = args.recording.as_deref().map(recorded::read).transpose()?;

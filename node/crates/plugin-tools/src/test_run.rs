@@ -25,7 +25,7 @@ use kuorum_plugin_host::{
     CallCost, Compiler, FieldProblem, Manifest, Op, Plan, PluginFailure, PluginHost, PluginSource, PluginState,
     PolicyKind, PrepareError, PreparedPlugin, TestInstance, Verdict, backups, describe_component, notices_text,
 };
-use kuorum_policy_file::content::{read, source};
+use kuorum_policy_file::content::{ComponentLocation, source};
 use kuorum_policy_file::{unmatched, wildcard};
 use kuorum_proto::kuorum::v1::PluginLimits;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 use super::arguments::TestArgs;
 use super::cases::{AdmissionCase, BackupCase, CompactionCase, QuotaCase, TestCases};
 use super::grants::LocalGrants;
-use super::local_host::init_logging;
+use super::local_host::{init_logging, read_component};
 use super::local_target::LocalTarget;
 use super::target_test::{self, LargeBackup, TargetTestFlags, long_listing, shared_storage};
 
@@ -64,8 +64,8 @@ struct CaseResult {
 pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFlags) -> Result<ExitCode> {
     let setup = &test.setup;
     let grants = test.setup.local_grants()?;
-    let component = read(&test.component)?;
-    let shown = test.component.display();
+    let component = read_component(&test.component)?;
+    let shown = &test.component;
     let (manifest, kinds) = describe_component(&component).map_err(|problem| anyhow!("{shown}: {problem}"))?;
     wildcard::check_manifest(&manifest);
     if target.backup_bytes.is_some() && !kinds.contains(&PolicyKind::BackupTarget) {
@@ -117,7 +117,17 @@ pub(super) fn test(output: OutputFormat, test: &TestArgs, target: &TargetTestFla
 
 /// Copies the newest backup that a plugin stores into a directory.
 pub(super) fn fetch(output: OutputFormat, from: &TestArgs, to: &Path) -> Result<()> {
-    let ids = LocalTarget::open(&from.component, &from.setup)?.fetch(to)?;
+    let scratch;
+    let path = match &from.component {
+        ComponentLocation::File(path) => path.clone(),
+        ComponentLocation::Registry(_) => {
+            scratch = ScratchDir::new()?;
+            let pulled = scratch.0.join("pulled.wasm");
+            std::fs::write(&pulled, read_component(&from.component)?).with_context(|| pulled.display().to_string())?;
+            pulled
+        }
+    };
+    let ids = LocalTarget::open(&path, &from.setup)?.fetch(to)?;
     match output {
         OutputFormat::Json => output::json(&json!({ "backups": ids })),
         OutputFormat::Table => ids.iter().for_each(|id| output::line(id)),

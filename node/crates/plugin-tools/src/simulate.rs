@@ -1,12 +1,12 @@
 //! `simulate`: runs a periodic plugin on a virtual clock. [`kuorum_policy::plugin_simulator`] does the work.
 
 mod description;
+mod log_lines;
 mod recorded;
 mod svg;
 mod table;
 mod units;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,20 +17,17 @@ use kuorum_base::logging::Level;
 use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
-use kuorum_plugin_host::{Compiler, PluginHost, PluginLogListener, PolicyKind, describe_component};
+use kuorum_plugin_host::{Compiler, PluginHost, PolicyKind, describe_component};
 use kuorum_policy::plugin_simulator::{self, EventKind, Report};
 use kuorum_policy_file::content::source;
 use kuorum_proto::kuorum::v1::PluginOutside;
-use parking_lot::Mutex;
 use serde::Serialize;
 
 use self::description::LoadDescription;
+use self::log_lines::LogLines;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
 use super::local_host::{init_logging, read_component};
-
-/// The number of the plugin's own error lines that are shown.
-const ERRORS_MAX: usize = 5;
 
 #[derive(Args, Debug)]
 pub(super) struct SimulateArgs {
@@ -85,7 +82,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     let cache = CodeCacheDir::open()?;
     let mut host =
         PluginHost::start(cache.path(), Compiler::own_binary(), Arc::new(stored)).map_err(anyhow::Error::msg)?;
-    host.set_listener(Arc::new(ErrorLines::default()));
+    host.set_listener(Arc::new(LogLines::default()));
     let config = args.plugin.config.text()?;
     let limits = args.plugin.limits.into();
     let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));
@@ -165,23 +162,6 @@ fn simulated_kinds(kinds: &[PolicyKind]) -> Result<Vec<PolicyKind>> {
         bail!("only compaction, quota and backup-schedule plugins are simulated: {advice}");
     }
     Ok(simulated)
-}
-
-/// Shows the first errors that a plugin logs, such as the message of a panic.
-// A lock, since the host shares its listener between threads.
-#[derive(Default)]
-struct ErrorLines(Mutex<BTreeSet<String>>);
-
-impl PluginLogListener for ErrorLines {
-    fn is_listening(&self) -> bool {
-        self.0.lock().len() < ERRORS_MAX
-    }
-
-    fn on_line(&self, plugin: &str, _: u64, level: &'static str, text: String) {
-        if level == "error" && self.0.lock().insert(text.clone()) {
-            output::say(&format!("{plugin} logs an error: {text}"));
-        }
-    }
 }
 
 impl Outcome<'_> {

@@ -16,9 +16,17 @@ const LINES_PER_SECOND_MAX: u32 = 100;
 /// Fields that the member writes itself.
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
-/// A subscriber to the log lines of plugins. It gets all from the level info on, and while it listens the others too.
+/// A subscriber to the log lines of plugins.
 pub trait PluginLogListener: Send + Sync {
     fn is_listening(&self) -> bool;
+
+    /// Whether it wants a line of this level. A line that nobody wants takes nothing from the plugin's rate limit.
+    ///
+    /// By default it wants all lines from the level info on, and while it listens the others too.
+    fn wants(&self, level: logging::Level) -> bool {
+        level != logging::Level::Debug || self.is_listening()
+    }
+
     fn on_line(&self, plugin: &str, revision: u64, level: &'static str, text: String);
 }
 
@@ -79,8 +87,7 @@ impl HostState {
         };
         let plugin = &self.plugin;
         let listener = plugin.listener.as_ref();
-        let is_wanted = logging::is_enabled(level)
-            || listener.is_some_and(|listener| level != logging::Level::Debug || listener.is_listening());
+        let is_wanted = logging::is_enabled(level) || listener.is_some_and(|listener| listener.wants(level));
         if self.is_preflight || !is_wanted || !plugin.may_log() {
             return;
         }

@@ -9,7 +9,7 @@ from itertools import groupby
 from os.path import dirname
 from traceback import walk_tb
 
-# The host logs 100 lines a second, and a frame takes two.
+# The host logs 90 printed lines a second, and a frame takes two.
 FRAMES_MAX = 40
 CAUSES_MAX = 4
 # The host cuts a failure at 1 KiB, and the location must survive that.

@@ -15,7 +15,7 @@ const (
 	// The host keeps 1 KiB of a failure. Both limits leave room for the other part.
 	panicLettersMax  = 300
 	failureFramesMax = 6
-	// The log takes 100 lines a second.
+	// The log takes 90 printed lines a second.
 	loggedFramesMax = 40
 )
 

@@ -13,6 +13,9 @@ use crate::instance::{HostState, RevisionShared};
 pub(super) const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
 const LINES_PER_SECOND_MAX: u32 = 100;
+/// A plugin's lines below the level error stop here. The rest of the limit is for its errors and for the member's lines
+/// about it, so that a plugin that prints in every call does not hide its own panic.
+const ORDINARY_LINES_PER_SECOND_MAX: u32 = 90;
 /// Fields that the member writes itself.
 const RESERVED: [&str; 6] = ["level", "ts", "caller", "msg", "plugin", "revision"];
 
@@ -41,13 +44,14 @@ struct RateWindow {
 }
 
 impl LogRateLimit {
-    /// Takes a line from the budget. Returns false if none is left.
-    fn take(&self, now: Instant) -> bool {
+    /// Takes a line from the budget. Returns false if this second has had `lines_max` lines.
+    fn take(&self, now: Instant, lines_max: u32) -> bool {
         let mut window = self.0.lock();
         match &mut *window {
             Some(RateWindow { began, lines }) if now.saturating_duration_since(*began) < Duration::from_secs(1) => {
-                *lines += 1;
-                *lines <= LINES_PER_SECOND_MAX
+                let has_room = *lines < lines_max;
+                *lines += u32::from(has_room);
+                has_room
             }
             other => {
                 *other = Some(RateWindow { began: now, lines: 1 });
@@ -60,7 +64,11 @@ impl LogRateLimit {
 impl RevisionShared {
     /// Takes a line from the plugin's rate limit. Returns false, and counts a dropped line, if none is left.
     pub(crate) fn may_log(&self) -> bool {
-        let may = self.log_limit.take(engine::now());
+        self.may_log_up_to(LINES_PER_SECOND_MAX)
+    }
+
+    fn may_log_up_to(&self, lines_max: u32) -> bool {
+        let may = self.log_limit.take(engine::now(), lines_max);
         if !may {
             self.counts.lines_dropped.increment(1);
         }
@@ -88,7 +96,9 @@ impl HostState {
         let plugin = &self.plugin;
         let listener = plugin.listener.as_ref();
         let is_wanted = logging::is_enabled(level) || listener.is_some_and(|listener| listener.wants(level));
-        if self.is_preflight || !is_wanted || !plugin.may_log() {
+        let lines_max =
+            if level == logging::Level::Error { LINES_PER_SECOND_MAX } else { ORDINARY_LINES_PER_SECOND_MAX };
+        if self.is_preflight || !is_wanted || !plugin.may_log_up_to(lines_max) {
             return;
         }
         let mut bytes_left = LINE_BYTES_MAX;
@@ -133,9 +143,10 @@ mod tests {
     #[test]
     fn lines_are_limited_per_second() {
         let (budget, now) = (LogRateLimit::default(), engine::now());
-        let taken = (0..3 * LINES_PER_SECOND_MAX).filter(|_| budget.take(now)).count();
-        assert_eq!(taken, LINES_PER_SECOND_MAX as usize);
-        assert!(budget.take(now + Duration::from_secs(1)));
+        let flood = |lines_max| (0..3 * LINES_PER_SECOND_MAX).filter(|_| budget.take(now, lines_max)).count();
+        assert_eq!(flood(ORDINARY_LINES_PER_SECOND_MAX), 90);
+        assert_eq!(flood(LINES_PER_SECOND_MAX), 10, "the dropped lines have left the room for errors");
+        assert!(budget.take(now + Duration::from_secs(1), ORDINARY_LINES_PER_SECOND_MAX));
     }
 
     #[test]

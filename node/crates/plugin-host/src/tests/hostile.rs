@@ -277,8 +277,8 @@ fn a_flood_of_log_lines_is_cut_and_counted() {
     let text = metrics::get().render();
     let line = "plugin_log_lines_dropped_total{plugin=\"log-flood\"} ";
     let dropped = text.lines().find_map(|shown| shown.strip_prefix(line)).unwrap();
-    // Each second lets a hundred pass, and some may have ended meanwhile.
-    assert!((1..=900).contains(&dropped.parse::<u32>().unwrap()), "{dropped}");
+    // Each second lets ninety pass, and some may have ended meanwhile.
+    assert!((1..=910).contains(&dropped.parse::<u32>().unwrap()), "{dropped}");
 }
 
 #[test]

@@ -90,9 +90,8 @@ fn a_new_project_builds_after_a_move_into_another_workspace() {
         "mkdir other && printf '[workspace]\\nmembers = []\\n' > other/Cargo.toml && mv moved other && cd other/moved",
     );
     shell.run("kuorum plugin build && cmp moved.wasm ../../before.wasm");
-    let any_error = "#[test] fn any() { use kuorum_plugin_sdk::{Failure, host::files::FsError}; \
-        let parse = || Ok::<u8, Failure>(\"x\".parse()?); assert!(matches!(parse(), Err(Failure::Permanent(_)))); \
-        assert!(matches!(FsError::Io.into(), Failure::Transient(_))); }";
-    shell.run(&format!("echo '{any_error}' >> src/lib.rs"));
-    assert!(shell.run("kuorum plugin sdk && cargo test --quiet").contains("3 passed"));
+    let earlier = workspace().join("plugin-sdk/tests");
+    shell.run(&format!("kuorum plugin sdk && cp -r {} sdk", earlier.display()));
+    let tested = shell.run("cargo test --quiet --package kuorum-plugin-sdk --features any-error --test 'release_*'");
+    assert!(tested.contains("2 passed"), "{tested}");
 }

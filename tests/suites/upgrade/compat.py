@@ -115,6 +115,17 @@ def rustdoc(tree: Path) -> dict[str, Any]:
     return {crate: json.loads((build / f"doc/{crate}.json").read_text()) for crate in (*CRATES, *inner)}
 
 
+def reveal_earlier_forms(doc: Any) -> None:
+    """The SDK hides a function, field or variant from its docs when it has a better form. Plugins still use the earlier one."""
+    index = doc["index"]
+    for item in index.values():
+        target = index.get(str(item["inner"].get("use", item)["id"]))
+        is_member = target and target["inner"].keys() & {"function", "struct_field", "variant"}
+        # The names of wit-bindgen's own helpers begin with an underscore.
+        if is_member and not target["name"].startswith("_"):
+            item["attrs"] = [attribute for attribute in item["attrs"] if "doc(hidden)" not in str(attribute)]
+
+
 def link(docs: dict[str, Any]) -> dict[str, Any]:
     """Gives each public crate the items of all crates, so that a re-export leads to its definition."""
     ids: dict[Any, int] = {}
@@ -220,6 +231,7 @@ def signatures(crate: str, doc: Any) -> Iterator[str]:
 
 def rust(release: Release) -> Iterator[str]:
     docs = rustdoc(release.tree)
+    reveal_earlier_forms(docs["kuorum_plugin_sdk"])
     (release.tree / "sdk.json").write_text(json.dumps(docs["kuorum_plugin_sdk"]))
     for crate, doc in link(docs).items():
         yield from signatures(crate, doc)

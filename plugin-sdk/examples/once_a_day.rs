@@ -1,7 +1,12 @@
 //! Compacts once in 24 hours, and keeps 1,000 revisions. Its state is the time of the last compaction.
 
+use std::time::{Duration, SystemTime};
+
 use kuorum_plugin_sdk::compaction::{Compaction, Input, Plan};
-use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, ms};
+use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::plugin_state};
+
+const DAY: Duration = Duration::from_hours(24);
+const PAUSE: Duration = Duration::from_mins(1);
 
 struct OnceADay;
 
@@ -15,12 +20,14 @@ impl Plugin for OnceADay {
 
 impl Compaction for OnceADay {
     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
-        let compacted_ms: u64 = input.state()?.unwrap_or(0);
+        let compacted: Option<SystemTime> = plugin_state::get()?;
+        let is_recent = compacted.is_some_and(|time| input.ctx.now() < time + DAY);
         let to = input.ctx.revision - 1_000;
-        if input.ctx.now_ms < compacted_ms + ms("1d")? || to <= input.ctx.compact_revision.max(0) {
-            return Ok(Plan::wait(60_000, "nothing is due"));
+        if is_recent || to <= input.ctx.compact_revision.max(0) {
+            return Ok(Plan::wait_for(PAUSE, "nothing is due"));
         }
-        Plan { compact_to: Some(to), ..Plan::wait(60_000, "the daily compaction") }.with_state(&input.ctx.now_ms)
+        plugin_state::set(&input.ctx.now())?;
+        Ok(Plan { compact_to: Some(to), ..Plan::wait_for(PAUSE, "the daily compaction") })
     }
 }
 

@@ -20,6 +20,7 @@ impl Plugin for Lengths {
 }
 
 impl Admission for Lengths {
+    // To refuse a write, return a denial. An `Err`, also one from `?`, means that the plugin could not decide.
     fn check(&mut self, request: &Request) -> Result<Verdict, Failure> {
         let too_long = |op: &Op| matches!(op, Op::Put(put) if put.value_bytes > self.value_bytes_max);
         if request.ops.iter().any(too_long) {

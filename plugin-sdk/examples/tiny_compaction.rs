@@ -1,5 +1,7 @@
 //! Keeps as many revisions as the operator asks for.
 
+use std::time::Duration;
+
 use kuorum_plugin_sdk::{
     Failure, FieldError, Plugin, Revision,
     compaction::{Compaction, Input, Plan},
@@ -27,7 +29,8 @@ impl Compaction for Keep {
     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
         let to = input.ctx.revision - self.revisions;
         let compact_to = (to > input.ctx.compact_revision).then_some(to);
-        Ok(Plan { compact_to, ..Plan::wait(60_000, format!("{} revisions are kept", self.revisions)) })
+        let reason = format!("{} revisions are kept", self.revisions);
+        Ok(Plan { compact_to, ..Plan::wait_for(Duration::from_mins(1), reason) })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Raises the alarm of space when a member's database is as full as the operator allows.
 
+use std::time::Duration;
+
 use kuorum_plugin_sdk::{
     Failure, FieldError, Plugin,
     quota::{Alarm, Decision, Input, Quota},
@@ -32,7 +34,7 @@ impl Quota for Full {
         let full = input.quota_bytes > 0
             && u128::from(fullest) * 100 >= u128::from(input.quota_bytes) * u128::from(self.percent);
         let alarm = if full { Alarm::Nospace } else { Alarm::None };
-        Ok(Decision::alarm(alarm, 10_000, format!("the fullest member has {fullest} bytes")))
+        Ok(Decision::new(alarm, Duration::from_secs(10), format!("the fullest member has {fullest} bytes")))
     }
 }
 

@@ -10,6 +10,8 @@
 
 mod object;
 
+use std::time::Duration;
+
 pub use self::object::{KubernetesObject, OwnerReference};
 pub use crate::bindings::admission::exports::kuorum::policy::admission::{
     Code, DeleteOp, Denial, LeaseGrantOp, Op, PutOp, Request, Space, Verdict,
@@ -31,6 +33,9 @@ const VALUE_BYTES_MAX: usize = 8 << 10;
 /// A plugin that the host calls before it proposes a write.
 pub trait Admission: Plugin {
     /// Decides whether the write may be proposed. The request holds only the operations that the manifest matches.
+    ///
+    /// An `Err` is no denial. It says that the plugin could not decide, so the client gets `Unavailable`, or the write passes
+    /// with `on_failure = "open"`. Do not use `?` on what a client can get wrong; [`Request::json`] shows the alternative.
     fn check(&mut self, request: &Request) -> Result<Verdict, Failure>;
 }
 
@@ -66,6 +71,27 @@ impl Request {
     }
 
     /// Reads that [value](Self::value) as JSON.
+    ///
+    /// A malformed value is the client's mistake, so deny it. With `?`, the check would fail instead.
+    ///
+    /// ```
+    /// use kuorum_plugin_sdk::admission::{Code, PutOp, Request, Verdict};
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Route {
+    ///     upstream: String,
+    /// }
+    ///
+    /// fn check_put(request: &Request, op: usize) -> Verdict {
+    ///     match request.json::<Route>(op) {
+    ///         Ok(route) if !route.upstream.is_empty() => Verdict::Allow,
+    ///         Ok(_) | Err(_) => Verdict::deny(Code::InvalidArgument, "a route needs an upstream"),
+    ///     }
+    /// }
+    ///
+    /// let request = Request { ops: vec![PutOp::new("/routes/a", "{").into()], ..Request::default() };
+    /// assert_ne!(check_put(&request, 0), Verdict::Allow);
+    /// ```
     pub fn json<T: DeserializeOwned>(&self, op: usize) -> Result<T, Failure> {
         let parsed = serde_json::from_slice(&self.value(op)?);
         parsed.map_err(|error| Failure::Permanent(format!("the value is not the expected JSON: {error}")))
@@ -123,6 +149,13 @@ impl PutOp {
         let value_bytes = u32::try_from(value.len()).unwrap_or(u32::MAX);
         value.truncate(VALUE_BYTES_MAX);
         Self { key: key.into(), value_bytes, value: Some(value), lease: 0, prev_kv: false }
+    }
+}
+
+impl LeaseGrantOp {
+    /// The TTL that the client asks for. Zero if that is negative.
+    pub fn ttl(&self) -> Duration {
+        Duration::from_secs(self.ttl_s.try_into().unwrap_or(0))
     }
 }
 

@@ -6,6 +6,8 @@
 #![doc = include_str!("../examples/tiny_backup_schedule.rs")]
 //! ```
 
+use std::time::{Duration, SystemTime};
+
 pub use crate::bindings::backup_schedule::exports::kuorum::policy::backup_schedule::{Action, Backup, Input, Plan};
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::membership;
@@ -16,6 +18,7 @@ use crate::{
     Ctx, Failure, Plugin,
     bindings::backup_schedule::exports::kuorum::policy::backup_schedule::Guest,
     bindings::host::kuorum::policy::backup_rules::{Due, Outcome},
+    duration,
     export::{Adapter, Exported},
 };
 
@@ -35,6 +38,25 @@ impl Input {
     /// The members of the cluster and their builds, sorted by id. It needs feature level 10.
     pub fn members(&self) -> Vec<Member> {
         membership::members()
+    }
+}
+
+impl Action {
+    /// An incremental backup. The host chooses its base.
+    pub const fn incremental() -> Self {
+        Self::Incremental(String::new())
+    }
+
+    /// Whether this is an incremental backup.
+    pub const fn is_incremental(&self) -> bool {
+        matches!(self, Self::Incremental(_))
+    }
+}
+
+impl Backup {
+    /// The time at which the backup was taken.
+    pub fn taken_at(&self) -> SystemTime {
+        duration::from_unix_ms(self.taken_ms)
     }
 }
 
@@ -84,7 +106,7 @@ impl From<Outcome> for Plan {
     fn from(Outcome { due, delete, next_call_in_ms, reason }: Outcome) -> Self {
         let action = match due {
             Due::Full => Action::Full,
-            Due::Incremental => Action::Incremental(String::new()),
+            Due::Incremental => Action::incremental(),
             Due::None => Action::None,
         };
         Self { action, delete, next_call_in_ms, reason }
@@ -93,6 +115,12 @@ impl From<Outcome> for Plan {
 
 impl Plan {
     /// A plan that backs up nothing, deletes nothing and schedules the next call.
+    pub fn wait_for(next_call_in: Duration, reason: impl Into<String>) -> Self {
+        Self::wait(duration::to_delay_ms(next_call_in), reason)
+    }
+
+    /// The earlier form of [`Plan::wait_for`].
+    #[doc(hidden)]
     pub fn wait(next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { action: Action::None, delete: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

@@ -49,8 +49,10 @@ pub mod lifecycle {
 }
 
 /// Generates the bindings of one plugin kind. They share the context and failure types of the lifecycle interface.
+///
+/// The fields and cases after the world stay for earlier plugins. The docs show the methods that replace them.
 macro_rules! kind {
-    ($module:ident, $world:literal) => {
+    ($module:ident, $world:literal $(, $hidden:literal)*) => {
         pub mod $module {
             wit_bindgen::generate!({
                 path: "wit",
@@ -60,6 +62,7 @@ macro_rules! kind {
                     "kuorum:policy/types@0.1.0/failure": crate::Failure,
                 },
                 additional_derives: [PartialEq, Eq],
+                additional_member_attributes: { $($hidden: [#[doc(hidden)]],)* },
                 generate_all,
                 pub_export_macro: true,
             });
@@ -67,12 +70,23 @@ macro_rules! kind {
     };
 }
 
-kind!(compaction, "package kuorum:sdk-compaction; world compaction { export kuorum:policy/compaction@0.1.0; }");
-kind!(quota, "package kuorum:sdk-quota; world quota { export kuorum:policy/quota@0.1.0; }");
+kind!(
+    compaction,
+    "package kuorum:sdk-compaction; world compaction { export kuorum:policy/compaction@0.1.0; }",
+    "kuorum:policy/compaction@0.1.0/input.backup-floor",
+    "kuorum:policy/compaction@0.1.0/plan.next-call-in-ms"
+);
+kind!(
+    quota,
+    "package kuorum:sdk-quota; world quota { export kuorum:policy/quota@0.1.0; }",
+    "kuorum:policy/quota@0.1.0/decision.next-call-in-ms"
+);
 kind!(admission, "package kuorum:sdk-admission; world admission { export kuorum:policy/admission@0.1.0; }");
 kind!(
     backup_schedule,
-    "package kuorum:sdk-backup-schedule; world backup-schedule { export kuorum:policy/backup-schedule@0.1.0; }"
+    "package kuorum:sdk-backup-schedule; world backup-schedule { export kuorum:policy/backup-schedule@0.1.0; }",
+    "kuorum:policy/backup-schedule@0.1.0/action.incremental",
+    "kuorum:policy/backup-schedule@0.1.0/plan.next-call-in-ms"
 );
 kind!(
     backup_target,

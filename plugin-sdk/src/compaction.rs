@@ -7,10 +7,13 @@
 #![doc = include_str!("../examples/tiny_compaction.rs")]
 //! ```
 
+use std::time::{Duration, SystemTime};
+
 pub use crate::bindings::compaction::exports::kuorum::policy::compaction::{Input, LastRun, Mark, MemberSpace, Plan};
 use crate::{
     Ctx, Failure, Plugin, Revision,
     bindings::compaction::exports::kuorum::policy::compaction::Guest,
+    duration,
     export::{Adapter, Exported},
 };
 
@@ -27,14 +30,36 @@ impl<T: Exported + Compaction> Guest for Adapter<T> {
 }
 
 impl Input {
-    /// The newest revision that the timeline has up to a Unix time. `None` if it does not reach back so far.
+    /// The newest revision that the timeline has up to a time. `None` if it does not reach back so far.
+    pub fn revision_at_time(&self, time: SystemTime) -> Option<Revision> {
+        self.revision_at(duration::to_unix_ms(time)?)
+    }
+
+    /// The newest revision in the timeline that has at least this age. A compaction to it keeps that much history.
+    pub fn revision_older_than(&self, age: Duration) -> Option<Revision> {
+        self.revision_at_time(self.ctx.now().checked_sub(age)?)
+    }
+
+    /// The 99th percentile of the slowest member's write latency in the last minute. Zero without writes.
+    pub fn p99_write(&self) -> Duration {
+        Duration::from_micros(self.p99_write_us.into())
+    }
+
+    /// The 99th percentile of the leader's fsync latency in the last minute. Zero without fsyncs.
+    pub fn p99_fsync(&self) -> Duration {
+        Duration::from_micros(self.p99_fsync_us.into())
+    }
+
+    /// The earlier form of [`Input::revision_at_time`].
+    #[doc(hidden)]
     pub fn revision_at(&self, at_ms: u64) -> Option<Revision> {
         self.timeline.iter().rfind(|mark| mark.at_ms <= at_ms).map(|mark| mark.revision)
     }
 
-    /// The same for a [duration](crate::ms) before now, such as `7d`. Fails if the duration can't be read.
+    /// The earlier form of [`Input::revision_older_than`].
+    #[doc(hidden)]
     pub fn revision_ago(&self, duration: &str) -> Result<Option<Revision>, Failure> {
-        Ok(self.ctx.now_ms.checked_sub(crate::ms(duration)?).and_then(|at_ms| self.revision_at(at_ms)))
+        Ok(self.revision_older_than(duration::parse(duration)?))
     }
 
     /// The bytes of a share of the quota, such as 0.8. `None` if there is no quota.
@@ -47,8 +72,33 @@ impl Input {
     }
 }
 
+impl Mark {
+    /// The time at which the store had the revision.
+    pub fn at(&self) -> SystemTime {
+        duration::from_unix_ms(self.at_ms)
+    }
+}
+
+impl LastRun {
+    /// The time at which the compaction was proposed.
+    pub fn at(&self) -> SystemTime {
+        duration::from_unix_ms(self.at_ms)
+    }
+
+    /// How long the compaction took on the leader. Zero while it runs.
+    pub fn took(&self) -> Duration {
+        Duration::from_millis(self.took_ms.into())
+    }
+}
+
 impl Plan {
     /// A plan that changes nothing and schedules the next call.
+    pub fn wait_for(next_call_in: Duration, reason: impl Into<String>) -> Self {
+        Self::wait(duration::to_delay_ms(next_call_in), reason)
+    }
+
+    /// The earlier form of [`Plan::wait_for`].
+    #[doc(hidden)]
     pub fn wait(next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { compact_to: None, defragment: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

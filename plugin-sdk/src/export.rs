@@ -75,7 +75,7 @@ fn log_panics() {}
 /// # }
 /// # impl compaction::Compaction for Guard {
 /// #     fn plan_compaction(&mut self, _: &compaction::Input) -> Result<compaction::Plan, Failure> {
-/// #         Ok(compaction::Plan::wait(1000, "never"))
+/// #         Ok(compaction::Plan::wait_for(std::time::Duration::from_hours(1), "never"))
 /// #     }
 /// # }
 /// kuorum_plugin_sdk::export!(Guard: admission, compaction);

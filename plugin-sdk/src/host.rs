@@ -1,6 +1,6 @@
 //! The calls that a plugin may make to the host. They are its only access to anything outside its sandbox.
 //!
-//! On targets other than wasm32 these calls go to the fakes of the same names in [`testing`](crate::testing).
+//! On targets other than wasm32 these calls go to the fakes in [`testing`](crate::testing).
 
 pub mod backup_status;
 pub mod calendar;
@@ -12,5 +12,6 @@ pub mod log;
 pub mod metrics;
 pub mod notices;
 pub mod outbound_http;
+pub mod plugin_state;
 pub mod request_leases;
 pub mod request_values;

@@ -11,6 +11,8 @@
 //! | [`BackupTarget`](backup_target::BackupTarget) | where backups are stored | [`Meta`](backup_target::Meta) and bytes | [`Stored`](backup_target::Stored) |
 //!
 //! ```
+//! use std::time::Duration;
+//!
 //! use kuorum_plugin_sdk::compaction::{Compaction, Input, Plan};
 //! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin};
 //!
@@ -25,16 +27,17 @@
 //!
 //! impl Compaction for KeepWeek {
 //!     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
-//!         Ok(Plan { compact_to: input.revision_ago("7d")?, ..Plan::wait(3_600_000, "keeps a week") })
+//!         let compact_to = input.revision_older_than(Duration::from_hours(7 * 24));
+//!         Ok(Plan { compact_to, ..Plan::wait_for(Duration::from_hours(1), "keeps a week") })
 //!     }
 //! }
 //!
 //! kuorum_plugin_sdk::export!(KeepWeek: compaction);
 //! ```
 //!
-//! The first three kinds can remember a value, with [`plan.with_state(&value)`](compaction::Plan::with_state) and
-//! [`input.state()`](compaction::Input::state). A plugin has no clock, files or network: [`Ctx`] has the time, and [`host`] the
-//! rest. Under `cargo test`, [`testing`] fakes the host.
+//! The first three kinds can remember a value in [`host::plugin_state`]. A plugin has no clock, files or network: [`Ctx::now`]
+//! returns the time, and [`host`] has the rest. Under `cargo test`,
+//! [`testing`] fakes the host.
 //!
 //! `kuorum plugin new NAME --kind KIND` writes a project, and [`recipes`] has whole policies of each kind.
 
@@ -50,6 +53,7 @@ pub mod bindings;
 #[doc(hidden)]
 pub mod calendar;
 pub mod compaction;
+pub mod duration;
 mod export;
 mod failure;
 pub mod host;
@@ -58,7 +62,6 @@ mod plugin;
 pub mod quota;
 #[cfg(any(doc, doctest))]
 pub mod recipes;
-mod state;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
 mod units;
@@ -68,10 +71,11 @@ pub use bindings::lifecycle::{
     kuorum::policy::types::{Ctx, MemberId, Revision},
 };
 #[doc(hidden)]
+pub use duration::ms;
+#[doc(hidden)]
 pub use export::{Adapter, Exported, Slot};
 pub use failure::Failure;
 pub use key::{KeyRange, Prefix};
 #[doc(hidden)]
 pub use kuorum_plugin_support::kubernetes;
 pub use plugin::{NoConfig, Plugin};
-pub use units::ms;

@@ -1,15 +1,17 @@
 //! The trait that all plugin kinds share: validating a configuration and constructing the plugin from it.
 
+use std::time::{Duration, SystemTime};
+
 use serde::{Deserialize, de::DeserializeOwned};
 
-use crate::{Ctx, Failure, FieldError};
+use crate::{Ctx, Failure, FieldError, duration};
 
 /// A plugin. Each instance of the component holds one value of this type. The host calls it through the traits of the
 /// kinds that it exports.
 ///
 /// An instance may be dropped between two calls, and a member may run several. State in the value is therefore only a
-/// hint, like a cache or a rate. A compaction, quota or schedule plugin can return a
-/// [replicated state](crate::compaction::Plan::with_state) with its plan.
+/// hint, like a cache or a rate. A compaction, quota or schedule plugin can keep a
+/// [replicated state](crate::host::plugin_state).
 pub trait Plugin: Sized + 'static {
     /// The operator's configuration, as JSON. Take [`NoConfig`] if there is nothing to configure. Put
     /// `#[serde(deny_unknown_fields)]` on structs, so that a misspelt name is an error.
@@ -65,6 +67,20 @@ impl FieldError {
     /// An error of the field at `path`, written as in `limits[2].prefix`. `.` stands for the whole configuration.
     pub fn new(path: impl Into<String>, message: impl ToString) -> Self {
         Self { path: path.into(), message: message.to_string() }
+    }
+}
+
+impl Ctx {
+    /// The time of this call, by the calling member's clock. Use it in place of `SystemTime::now`, which panics in a plugin.
+    ///
+    /// After a failover it may be earlier than the time of the last call.
+    pub fn now(&self) -> SystemTime {
+        duration::from_unix_ms(self.now_ms)
+    }
+
+    /// The time that this call may take.
+    pub fn deadline(&self) -> Duration {
+        Duration::from_millis(self.deadline_ms.into())
     }
 }
 

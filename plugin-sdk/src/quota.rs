@@ -7,12 +7,15 @@
 #![doc = include_str!("../examples/tiny_quota.rs")]
 //! ```
 
+use std::time::Duration;
+
 pub use crate::bindings::quota::exports::kuorum::policy::quota::{
     Alarm, Decision, Input, MemberUsage, PrefixLimit, PrefixUsage,
 };
 use crate::{
     Ctx, Failure, Plugin,
     bindings::quota::exports::kuorum::policy::quota::Guest,
+    duration,
     export::{Adapter, Exported},
 };
 
@@ -41,6 +44,12 @@ impl Input {
 
 impl Decision {
     /// A decision with an alarm, or [`Alarm::None`], and no prefix limits.
+    pub fn new(alarm: Alarm, next_call_in: Duration, reason: impl Into<String>) -> Self {
+        Self::alarm(alarm, duration::to_delay_ms(next_call_in), reason)
+    }
+
+    /// The earlier form of [`Decision::new`].
+    #[doc(hidden)]
     pub fn alarm(alarm: Alarm, next_call_in_ms: u32, reason: impl Into<String>) -> Self {
         Self { alarm, limits: Vec::new(), next_call_in_ms, reason: reason.into() }
     }

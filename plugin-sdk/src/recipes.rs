@@ -7,6 +7,8 @@
 //! Its `plugin.toml` has `admission.match = [{ ops = ["put"], prefix = "/locks/" }]`.
 //!
 //! ```
+//! use std::time::Duration;
+//!
 //! use kuorum_plugin_sdk::admission::{Admission, Code, Op, Request, Verdict};
 //! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::request_leases};
 //!
@@ -21,8 +23,8 @@
 //!
 //! impl Admission for ShortLocks {
 //!     fn check(&mut self, request: &Request) -> Result<Verdict, Failure> {
-//!         let is_long = |op: &Op| matches!(op, Op::Put(put) if request_leases::ttl_s(put.lease).is_none_or(|ttl| ttl > 60));
-//!         if request.ops.iter().any(is_long) {
+//!         let is_long = |lease| request_leases::granted_ttl(lease).is_none_or(|ttl| ttl > Duration::from_mins(1));
+//!         if request.ops.iter().any(|op| matches!(op, Op::Put(put) if is_long(put.lease))) {
 //!             return Ok(Verdict::deny(Code::InvalidArgument, "a lock needs a lease of at most 60 s"));
 //!         }
 //!         Ok(Verdict::Allow)
@@ -40,6 +42,8 @@
 //! # Compaction: keep a week, and all since the last verified backup
 //!
 //! ```
+//! use std::time::Duration;
+//!
 //! use kuorum_plugin_sdk::compaction::{Compaction, Input, Plan};
 //! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin, host::backup_status};
 //!
@@ -54,9 +58,9 @@
 //!
 //! impl Compaction for KeepWeek {
 //!     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
-//!         let bounds = input.revision_ago("7d")?.zip(backup_status::last_verified());
+//!         let bounds = input.revision_older_than(Duration::from_hours(7 * 24)).zip(backup_status::last_verified());
 //!         let compact_to = bounds.map(|(week_ago, backup)| week_ago.min(backup.revision));
-//!         Ok(Plan { compact_to, ..Plan::wait(3_600_000, "a week, and all since the verified backup") })
+//!         Ok(Plan { compact_to, ..Plan::wait_for(Duration::from_hours(1), "a week, and all since the verified backup") })
 //!     }
 //! }
 //!
@@ -76,6 +80,8 @@
 //! # Quota: warn at 80%
 //!
 //! ```
+//! use std::time::Duration;
+//!
 //! use kuorum_plugin_sdk::quota::{Alarm, Decision, Input, Quota};
 //! use kuorum_plugin_sdk::{Failure, NoConfig, Plugin};
 //!
@@ -91,7 +97,8 @@
 //! impl Quota for Warner {
 //!     fn evaluate(&mut self, input: &Input) -> Result<Decision, Failure> {
 //!         let is_full = input.quota_share(0.8).is_some_and(|bytes| input.members.iter().any(|it| it.in_use_bytes > bytes));
-//!         Ok(Decision::alarm(if is_full { Alarm::Warn } else { Alarm::None }, 5_000, "80% of the quota"))
+//!         let alarm = if is_full { Alarm::Warn } else { Alarm::None };
+//!         Ok(Decision::new(alarm, Duration::from_secs(5), "80% of the quota"))
 //!     }
 //! }
 //!

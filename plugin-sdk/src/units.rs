@@ -1,21 +1,4 @@
-//! Durations and shares, as policies write them.
-
-use crate::Failure;
-
-const UNITS: [(char, u64); 5] = [('s', 1_000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000), ('w', 604_800_000)];
-
-/// The milliseconds of a duration such as `90s`, `30m`, `12h`, `7d` or `4w`.
-///
-/// ```
-/// assert_eq!(kuorum_plugin_sdk::ms("30m"), Ok(1_800_000));
-/// assert!(kuorum_plugin_sdk::ms("30").is_err());
-/// ```
-pub fn ms(duration: &str) -> Result<u64, Failure> {
-    let ms = UNITS.iter().find_map(|(unit, ms)| duration.strip_suffix(*unit)?.parse::<u64>().ok()?.checked_mul(*ms));
-    ms.ok_or_else(|| {
-        Failure::Permanent(format!("'{duration:.60}' is no duration: write it as 90s, 30m, 12h, 7d or 4w"))
-    })
-}
+//! Shares of the quota, as policies write them.
 
 /// The bytes of a share of a quota. `None` if the quota is 0, which means none.
 #[track_caller]

@@ -1,11 +1,13 @@
 //! Files in directories that the operator grants by name, for backup targets. Paths are relative to the directory.
 
+use std::time::{Duration, SystemTime};
+
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::files as raw;
 pub use crate::bindings::host::kuorum::policy::files::{Entry, FsError};
 #[cfg(not(target_arch = "wasm32"))]
 use crate::testing::files as raw;
-use crate::{Failure, backup_target::BlobWriter};
+use crate::{Failure, backup_target::BlobWriter, duration};
 
 /// A file that is being written. It appears atomically under its name once [`Writer::commit`] returns `Ok`.
 pub struct Writer(raw::Writer);
@@ -32,6 +34,13 @@ impl BlobWriter for Writer {
     }
 }
 
+impl Entry {
+    /// The time of the file's last change.
+    pub fn modified(&self) -> SystemTime {
+        duration::from_unix_ms(self.modified_ms)
+    }
+}
+
 /// Creates a file. Fails if the file exists.
 pub fn create(grant: &str, path: &str) -> Result<Writer, FsError> {
     raw::create(grant, path).map(Writer)
@@ -53,7 +62,7 @@ pub fn remove(grant: &str, path: &str) -> Result<(), FsError> {
 }
 
 /// The retry delay after a disk error. It is long because an operator has to free space.
-const RETRY_MS: u32 = 60_000;
+const RETRY_AFTER: Duration = Duration::from_mins(1);
 
 impl FsError {
     /// Only errors that may clear by themselves become transient failures.
@@ -63,8 +72,8 @@ impl FsError {
             Self::NotFound => Failure::Permanent("the file is not there".into()),
             Self::Exists => Failure::Permanent("the file is there already".into()),
             Self::TooLarge => Failure::Permanent("a read or a write is larger than the host hands over".into()),
-            Self::NoSpace => Failure::Transient(("no space left for the file".into(), RETRY_MS)),
-            Self::Io => Failure::Transient(("the disk fails".into(), RETRY_MS)),
+            Self::NoSpace => Failure::transient("no space left for the file", RETRY_AFTER),
+            Self::Io => Failure::transient("the disk fails", RETRY_AFTER),
         }
     }
 }

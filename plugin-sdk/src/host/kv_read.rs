@@ -3,6 +3,8 @@
 //! In an admission check, each key that is read joins the request's read set. The write is applied only if these keys are
 //! still unchanged; otherwise the admission check runs again. A policy over several keys thus holds under concurrent writes.
 
+use std::time::Duration;
+
 use crate::Failure;
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::kv_read as raw;
@@ -55,7 +57,7 @@ impl ReadError {
             }
             Self::TooLarge => Failure::Permanent("a read is larger than the host hands over".into()),
             Self::Budget => Failure::Permanent("a call read more than its budget".into()),
-            Self::Compacted => Failure::Transient(("the revision of the call is compacted".into(), 0)),
+            Self::Compacted => Failure::transient("the revision of the call is compacted", Duration::ZERO),
         }
     }
 }

@@ -3,6 +3,8 @@
 //! A grant fixes scheme, host, port, method and path prefix. The host adds the credentials, and the
 //! plugin never sees them. For bodies of any size, see [`http_stream`](super::http_stream).
 
+use std::time::Duration;
+
 use crate::Failure;
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::outbound_http as raw;
@@ -11,7 +13,7 @@ pub use crate::bindings::host::kuorum::policy::outbound_http::{HttpError, Reques
 use crate::testing::outbound_http as raw;
 
 /// The retry delay after a network error.
-const RETRY_MS: u32 = 5_000;
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Sends a request and waits for the response, whatever its status.
 ///
@@ -46,7 +48,7 @@ impl Response {
         };
         let text = format!("the server answers {}{advice}", self.status);
         match self.status {
-            408 | 423 | 429 | 500.. => Failure::Transient((text, RETRY_MS)),
+            408 | 423 | 429 | 500.. => Failure::transient(text, RETRY_AFTER),
             _ => Failure::Permanent(text),
         }
     }
@@ -55,7 +57,7 @@ impl Response {
 impl HttpError {
     /// Network errors and server errors are transient.
     pub(crate) fn to_failure(self) -> Failure {
-        let transient = |text: &str| Failure::Transient((text.into(), RETRY_MS));
+        let transient = |text: &str| Failure::transient(text, RETRY_AFTER);
         match self {
             Self::Denied => Failure::Permanent("a request that no grant covers".into()),
             Self::TooLarge => Failure::Permanent("a request or an answer is larger than the host hands over".into()),

@@ -1,6 +1,6 @@
 //! A fake of the stored state. It carries the state from call to call.
 //!
-//! It can't see where a call ends, so `with_state` takes effect at once. A member waits until the call has succeeded.
+//! It can't see where a call ends, so `plugin_state::set` takes effect at once. A member waits until the call has succeeded.
 
 use std::cell::RefCell;
 

@@ -3,6 +3,7 @@
 mod config;
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use kuorum_plugin_sdk::{
     Failure, FieldError, MemberId, Plugin, Revision,
@@ -28,12 +29,12 @@ impl Plugin for LoadAware {
 
 impl Compaction for LoadAware {
     fn plan_compaction(&mut self, input: &Input) -> Result<Plan, Failure> {
-        let next_call_in_ms = self.0.check_seconds * 1000;
+        let pause = Duration::from_secs(self.0.check_seconds.into());
         let emergency = self.emergency(input);
         if emergency.is_none()
             && let Some(reason) = self.waits_for(input)
         {
-            return Ok(Plan::wait(next_call_in_ms, reason));
+            return Ok(Plan::wait_for(pause, reason));
         }
 
         let compact_to = match emergency {
@@ -51,7 +52,7 @@ impl Compaction for LoadAware {
         if !defragment.is_empty() {
             reason.push_str(&format!("; members to defragment: {}", defragment.len()));
         }
-        Ok(Plan { compact_to, defragment, next_call_in_ms, reason })
+        Ok(Plan { compact_to, defragment, ..Plan::wait_for(pause, reason) })
     }
 }
 

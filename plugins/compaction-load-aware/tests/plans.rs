@@ -112,7 +112,7 @@ fn members_with_the_most_to_free_are_defragmented_first() {
     let planned = plan(config, &input);
     assert_eq!(planned.defragment, [3, 1]);
     assert_eq!(planned.reason, "revisions up to 3000 are not needed; members to defragment: 2");
-    assert_eq!(planned.next_call_in_ms, 60_000);
+    assert_eq!(planned.next_call_in().as_secs(), 60);
 
     input.members[2].disk_free_bytes = 10;
     assert_eq!(plan(config, &input).defragment, [1]);

@@ -2,6 +2,8 @@
 
 mod config;
 
+use std::time::Duration;
+
 use kuorum_plugin_sdk::{
     Failure, FieldError, Plugin,
     quota::{Alarm, Decision, Input, PrefixLimit, Quota},
@@ -44,7 +46,7 @@ impl Quota for Forecast {
         };
         let limits = self.0.limits.iter().filter(|limit| alarm != Alarm::None || !limit.only_when_warned);
         let limits = limits.filter_map(|limit| limit_of(limit, input.quota_bytes)).collect();
-        Ok(Decision { alarm, limits, next_call_in_ms: self.0.check_seconds * 1000, reason })
+        Ok(Decision { limits, ..Decision::new(alarm, Duration::from_secs(self.0.check_seconds.into()), reason) })
     }
 }
 

@@ -69,7 +69,7 @@ fn limits_are_fixed_or_a_part_of_the_quota() {
     assert_eq!(limits(&cluster(700, 0, Alarm::None)), format!("{:?}", [&a, &zero]));
     let without_quota = Input { quota_bytes: 0, ..cluster(700, 0, Alarm::None) };
     assert_eq!(limits(&without_quota), format!("{:?}", [PrefixLimit { max_bytes: Some(500), ..a }]));
-    assert_eq!(decide(config, &without_quota).next_call_in_ms, 10_000);
+    assert_eq!(decide(config, &without_quota).next_call_in().as_secs(), 10);
 }
 
 #[test]

@@ -275,8 +275,6 @@ fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'
 }
 
 fn package(name: &str, description: &str, sdk: &str) -> String {
-    // In Kuorum's workspace, one plugin's feature would apply to all.
-    let features = if sdk == SDK_OF_MEMBER { "" } else { ", features = [\"any-error\"]" };
     let workspace = match sdk {
         SDK_OF_MEMBER => "",
         _ => "\n# This project belongs to no workspace around it.\n[workspace]\n",
@@ -284,7 +282,7 @@ fn package(name: &str, description: &str, sdk: &str) -> String {
     format!(
         "[package]\nname = \"{name}\"\ndescription = {description:?}\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\
          # cdylib is the component, rlib is for tests in tests/.\n[lib]\ncrate-type = [\"cdylib\", \"rlib\"]\n\n\
-         [dependencies]\n{SDK} = {{ path = {sdk:?}{features} }}\n\
+         [dependencies]\n{SDK} = {{ path = {sdk:?} }}\n\
          serde = {{ version = \"1\", features = [\"derive\"] }}\n\
          {workspace}"
     )

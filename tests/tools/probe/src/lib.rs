@@ -1,6 +1,7 @@
 //! A plugin for the suites. It denies requests, decides about the quota and misbehaves as its configuration says.
 
 use std::hint::black_box;
+use std::time::Duration;
 
 use kuorum_plugin_sdk::{
     Failure, FieldError, Plugin,
@@ -103,7 +104,7 @@ impl Quota for Probe {
             Answer::ManyLimits => (Alarm::None, (0..10_000).map(|number| limit(number.to_string())).collect()),
             Answer::Nothing => (Alarm::Nospace, vec![limit(String::new())]),
         };
-        Ok(Decision { limits, ..Decision::alarm(alarm, 1_000, "it was told to") })
+        Ok(Decision { limits, ..Decision::new(alarm, Duration::from_secs(1), "it was told to") })
     }
 }
 
@@ -130,7 +131,7 @@ fn misbehave(act: Act) -> Result<Verdict, Failure> {
                 log::info(&format!("line {line}"), &[]);
             }
         }
-        Act::Transient => return Err(Failure::Transient(("not now".to_owned(), 100))),
+        Act::Transient => return Err(Failure::transient("not now", Duration::from_millis(100))),
         Act::Warn => return Ok(Verdict::Warn("mind this".to_owned())),
     }
     Ok(Verdict::Allow)

@@ -6,6 +6,7 @@ use crate::{
     Failure, FieldError, Plugin,
     bindings::lifecycle::exports::kuorum::policy::lifecycle::Guest,
     plugin::{make, parse},
+    print,
 };
 
 /// Holds an instance's plugin once it is configured.
@@ -25,23 +26,28 @@ pub struct Adapter<T>(PhantomData<T>);
 impl<T: Exported> Adapter<T> {
     /// Calls the plugin. The host configures an instance before any other call, and calls are never reentrant.
     pub(crate) fn ask<R>(question: impl FnOnce(&mut T) -> Result<R, Failure>) -> Result<R, Failure> {
-        T::slot().with_borrow_mut(|plugin| match plugin {
+        let answer = T::slot().with_borrow_mut(|plugin| match plugin {
             Some(plugin) => question(plugin),
             None => Err(Failure::Internal("asked before it was configured".into())),
-        })
+        });
+        print::end_call();
+        answer
     }
 }
 
 impl<T: Exported> Guest for Adapter<T> {
     fn validate_config(json: String) -> Result<(), Vec<FieldError>> {
         log_panics();
-        parse::<T>(&json).map(|_| ())
+        let outcome = parse::<T>(&json).map(|_| ());
+        print::end_call();
+        outcome
     }
 
     fn configure(json: String) -> Result<(), Failure> {
         log_panics();
-        let plugin = make::<T>(&json)?;
-        T::slot().set(Some(plugin));
+        let plugin = make::<T>(&json);
+        print::end_call();
+        T::slot().set(Some(plugin?));
         Ok(())
     }
 }
@@ -50,7 +56,12 @@ impl<T: Exported> Guest for Adapter<T> {
 #[cfg(target_arch = "wasm32")]
 fn log_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
-    ONCE.call_once(|| std::panic::set_hook(Box::new(|panic| crate::host::log::error(&panic.to_string(), &[]))));
+    ONCE.call_once(|| {
+        std::panic::set_hook(Box::new(|panic| {
+            print::end_call();
+            crate::host::log::error(&panic.to_string(), &[]);
+        }));
+    });
 }
 
 /// Does nothing, since a test sees panics by itself.

@@ -36,7 +36,7 @@
 //! ```
 //!
 //! The first three kinds can remember a value in [`host::plugin_state`]. A plugin has no clock, files or network: [`Ctx::now`]
-//! returns the time, and [`host`] has the rest. Under `cargo test`,
+//! returns the time, and [`host`] has the rest. `println!` writes to the plugin's [log](host::log). Under `cargo test`,
 //! [`testing`] fakes the host.
 //!
 //! `kuorum plugin new NAME --kind KIND` writes a project, and [`recipes`] has whole policies of each kind.
@@ -59,6 +59,7 @@ mod failure;
 pub mod host;
 mod key;
 mod plugin;
+mod print;
 pub mod quota;
 #[cfg(any(doc, doctest))]
 pub mod recipes;
@@ -79,3 +80,5 @@ pub use key::{KeyRange, Prefix};
 #[doc(hidden)]
 pub use kuorum_plugin_support::kubernetes;
 pub use plugin::{NoConfig, Plugin};
+#[doc(hidden)]
+pub use print::Stream as __Stream;

@@ -1,6 +1,9 @@
 //! Writes log lines to the member's log, each with the plugin's name and revision.
 //!
 //! A line is truncated at 4 KiB. Lines beyond 100 a second are counted and dropped.
+//!
+//! In a component that `kuorum plugin build` has made, `print!` and `println!` write lines of the level info. `eprint!`,
+//! `eprintln!` and `dbg!` write lines of the level warn. One call of the plugin may print 50 lines.
 
 #[cfg(target_arch = "wasm32")]
 use crate::bindings::host::kuorum::policy::log as raw;

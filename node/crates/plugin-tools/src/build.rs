@@ -22,6 +22,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::arguments::BuildArgs;
 use super::language::Language;
+use super::std_facade;
 use super::toolchain::{self, TARGET, Toolchain};
 
 pub(super) const MANIFEST: &str = "plugin.toml";
@@ -118,6 +119,10 @@ fn compile(project: &Path, name: &str) -> Result<PathBuf> {
         }
     }
     toolchain.set(&mut cargo, project);
+    if let Some(facade) = std_facade::build(project, &toolchain)? {
+        // These flags apply only to the project's own crate.
+        cargo.args(["--", "--extern"]).arg(facade);
+    }
     let output =
         cargo.stderr(Stdio::inherit()).output().context("cargo does not start: install Rust from rustup.rs")?;
     if !output.status.success() {

@@ -25,6 +25,7 @@ mod replay;
 mod sdk;
 mod show;
 mod simulate;
+mod std_facade;
 mod tail;
 mod target_test;
 mod test_run;

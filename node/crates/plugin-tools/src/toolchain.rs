@@ -80,14 +80,30 @@ impl Toolchain {
     /// Configures a `cargo` command to compile the project with this toolchain.
     pub(super) fn set(&self, cargo: &mut Command, project: &Path) {
         let mut flags = RustcFlags::default();
-        if let Self::Debian { sysroot } = self {
-            flags.push("-Cpanic=abort");
-            flags.push("--sysroot");
-            flags.push(sysroot);
+        self.flags().into_iter().for_each(|flag| flags.push(flag));
+        if let Self::Debian { .. } = self {
             cargo.env("RUSTC", DEBIAN_RUSTC).env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", DEBIAN_LINKER);
         }
         flags.remap_paths(project);
         flags.set(cargo);
+    }
+
+    /// Creates a command for the compiler that cargo uses for the project.
+    pub(super) fn rustc(&self, project: &Path) -> Command {
+        let mut command = Command::new(match self {
+            Self::Own => own_rustc(),
+            Self::Debian { .. } => DEBIAN_RUSTC.into(),
+        });
+        command.current_dir(project).args(["--target", TARGET]).args(self.flags());
+        command
+    }
+
+    /// Returns the flags that the compiler needs for the target.
+    fn flags(&self) -> Vec<&OsStr> {
+        match self {
+            Self::Own => Vec::new(),
+            Self::Debian { sysroot } => vec!["-Cpanic=abort".as_ref(), "--sysroot".as_ref(), sysroot.as_ref()],
+        }
     }
 }
 
@@ -159,8 +175,11 @@ impl RustcFlags {
 
 /// Returns the output of the compiler that cargo starts in this directory.
 fn query_rustc(project: &Path, arguments: &[&str]) -> Option<String> {
-    let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc"));
-    output_of(Command::new(rustc).current_dir(project).args(arguments))
+    output_of(Command::new(own_rustc()).current_dir(project).args(arguments))
+}
+
+fn own_rustc() -> OsString {
+    std::env::var_os("RUSTC").unwrap_or_else(|| OsString::from("rustc"))
 }
 
 /// Returns whether the compiler that cargo starts in this directory has the target's library.
@@ -171,7 +190,7 @@ fn has_target(project: &Path) -> bool {
 }
 
 /// Runs a command. Returns its output if it succeeded.
-fn output_of(command: &mut Command) -> Option<String> {
+pub(super) fn output_of(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).output().ok().filter(|output| output.status.success())?;
     String::from_utf8(output.stdout).ok()
 }
@@ -276,6 +295,6 @@ fn library_hash(sysroot: &Path) -> Result<String> {
     Ok(short_hash(&hash.finalize()))
 }
 
-fn short_hash(hash: &[u8]) -> String {
+pub(super) fn short_hash(hash: &[u8]) -> String {
     hex(&hash[..NAME_HASH_BYTES])
 }

@@ -90,6 +90,20 @@ fuel = 5000000000
 deadline_ms = 10000
 "#;
 
+/// The end of a Cargo.toml. Cargo reads profiles only in the root of a workspace.
+const WORKSPACE_TABLES: &str = r#"
+# An integer overflow fails the call. Without the check it would wrap, and the plugin would decide on a wrong number.
+[profile.release]
+overflow-checks = true
+
+# Dependencies are compiled as usual.
+[profile.release.package."*"]
+overflow-checks = false
+
+# This project belongs to no workspace around it.
+[workspace]
+"#;
+
 impl Template {
     fn of(kind: PolicyKind) -> Self {
         let (source, config, manifest) = match kind {
@@ -277,7 +291,7 @@ fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'
 fn package(name: &str, description: &str, sdk: &str) -> String {
     let workspace = match sdk {
         SDK_OF_MEMBER => "",
-        _ => "\n# This project belongs to no workspace around it.\n[workspace]\n",
+        _ => WORKSPACE_TABLES,
     };
     format!(
         "[package]\nname = \"{name}\"\ndescription = {description:?}\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\

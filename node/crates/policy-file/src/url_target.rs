@@ -18,8 +18,6 @@ use super::{builtin, content};
 
 /// The name of the server in the manifests of the built-in targets.
 const STORE: &str = "store";
-/// The region of AWS's global endpoint. Other servers that speak S3 expect it unless they are configured otherwise.
-const DEFAULT_REGION: &str = "us-east-1";
 
 /// A plugin that is ready to be prepared.
 #[derive(Clone)]
@@ -55,8 +53,7 @@ impl UrlTarget {
             Service::S3 { bucket, prefix } => {
                 let has_entry = parameters.0.contains_key("credentials");
                 let aws = if has_entry { AwsSettings::default() } else { AwsSettings::load().map_err(Error::msg)? };
-                let region = parameters.take("region").or_else(|| aws.region());
-                let region = region.as_deref().unwrap_or(DEFAULT_REGION);
+                let region = &parameters.take("region").unwrap_or_else(|| aws.region());
                 let endpoint = parameters.take("endpoint").or_else(|| aws.custom_endpoint());
                 if endpoint.is_none() && aws.needs_virtual_host() {
                     parameters.0.entry("virtual_host".to_owned()).or_insert_with(|| "true".to_owned());

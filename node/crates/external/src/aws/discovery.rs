@@ -1,7 +1,10 @@
 //! Finds the settings and the credentials for an `s3://` URL in the environment, in `~/.aws` and on the machine.
 //!
 //! The first source that is present is used, and its failure is an error. No later source stands in for it, since that
-//! would be another identity.
+//! would be another identity. The order is: a key in variables, a profile that the environment names, the identity of
+//! the pod or task, the default profile, and the instance role.
+//!
+//! The profile's other settings, such as its endpoint, apply whichever source gives the key.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,26 +37,34 @@ pub struct AwsSettings {
     profile: Option<Profile>,
 }
 
-/// The first source that is present, in the order of precedence.
-enum Found {
+/// What the environment and the profiles say.
+struct Found {
+    source: Source,
+    /// Has no settings if `profile_problem` says that it is not used.
+    profile: Profile,
+    /// Why the profile is not used. Only beside variables that give the credentials.
+    profile_problem: Option<ConfigError>,
+}
+
+/// The first source that is present.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
     Key,
     WebIdentity,
     Container,
-    /// The instance role follows if the profile is neither named nor has an identity.
-    Profile(Box<Profile>),
+    Profile,
+    InstanceRole,
 }
 
 impl AwsSettings {
-    /// Loads the settings. Reads the profile too, unless variables give the credentials.
+    /// Loads the settings from the variables and the profile.
     pub fn load() -> Result<Self, ConfigError> {
-        match Found::first(&env_var)? {
-            Found::Profile(profile) => Ok(Self { profile: Some(*profile) }),
-            Found::Key | Found::WebIdentity | Found::Container => Ok(Self::default()),
-        }
+        Ok(Self { profile: Some(Found::first(&env_var)?.profile) })
     }
 
-    pub fn region(&self) -> Option<String> {
-        self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"))
+    pub fn region(&self) -> String {
+        let named = self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
+        named.unwrap_or_else(|| hosts::DEFAULT_REGION.to_owned())
     }
 
     /// Returns the endpoint that replaces AWS's own.
@@ -63,13 +74,7 @@ impl AwsSettings {
 
     /// Returns AWS's own endpoint of S3.
     pub fn aws_endpoint(&self, region: &str) -> Result<String, ConfigError> {
-        if let Some(profile) = &self.profile
-            && (profile.get("services").is_some() || profile.get("s3").is_some_and(|s3| s3.contains("endpoint_url")))
-        {
-            return Err(ConfigError::Invalid(format!(
-                "{profile} sets endpoints for single services, which Kuorum does not read: add ?endpoint=URL"
-            )));
-        }
+        self.profile.iter().try_for_each(Profile::refuse_service_endpoints)?;
         hosts::endpoint(Service::S3, region, &|name| self.get(name))
     }
 
@@ -85,17 +90,47 @@ impl AwsSettings {
 
 impl Found {
     fn first(env: EnvLookup<'_>) -> Result<Self, ConfigError> {
+        let is_named = profile::named(env).is_some();
+        let Some(source) = Source::of_variables(env) else {
+            let profile = Profile::select(None, env)?;
+            // A name that finds nothing may be mistyped, so it does not lead to the machine's identity.
+            let is_source = profile.has_identity() || (is_named && !profile.has_settings());
+            let source = if is_source { Source::Profile } else { Source::InstanceRole };
+            return Ok(Self { source, profile, profile_problem: None });
+        };
+
+        let may_replace_source = is_named && source != Source::Key;
+        let usable = match Profile::select(None, env) {
+            Ok(profile) if may_replace_source && profile.has_identity() => {
+                return Ok(Self { source: Source::Profile, profile, profile_problem: None });
+            }
+            // The file may name another identity than the pod's.
+            Err(error) if may_replace_source => return Err(error),
+            Ok(profile) if is_named => profile.require_settings().map(|()| profile),
+            Ok(profile) => profile.refuse_service_endpoints().map(|()| profile),
+            Err(error) => Err(error),
+        };
+        // Files that the identity does not depend on must not keep a member from starting.
+        Ok(match usable {
+            Ok(profile) => Self { source, profile, profile_problem: None },
+            Err(problem) => Self { source, profile: Profile::empty(env), profile_problem: Some(problem) },
+        })
+    }
+}
+
+impl Source {
+    fn of_variables(env: EnvLookup<'_>) -> Option<Self> {
         let is_set = |variable: &str| env(variable).is_some();
         if is_set("AWS_ACCESS_KEY_ID") || is_set("AWS_SECRET_ACCESS_KEY") {
-            return Ok(Self::Key);
+            return Some(Self::Key);
         }
         if is_set("AWS_WEB_IDENTITY_TOKEN_FILE") {
-            return Ok(Self::WebIdentity);
+            return Some(Self::WebIdentity);
         }
         if is_set("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") || is_set("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
-            return Ok(Self::Container);
+            return Some(Self::Container);
         }
-        Ok(Self::Profile(Box::new(Profile::select(None, env)?)))
+        None
     }
 }
 
@@ -106,24 +141,22 @@ pub(crate) fn discover(
     outage: MetadataOutage,
     env: EnvLookup<'_>,
 ) -> Result<(), ConfigError> {
-    let found = Found::first(env)?;
-    let env = &|variable: &str| match &found {
-        Found::Profile(profile) => env(variable).or_else(|| profile.default_of(variable)),
-        Found::Key | Found::WebIdentity | Found::Container => env(variable),
-    };
+    let Found { source, profile, profile_problem } = Found::first(env)?;
+    if let Some(problem) = profile_problem {
+        warn!("the AWS profile is not used, and variables give the credentials", error = problem.to_string());
+    }
+    let env = &|variable: &str| env(variable).or_else(|| profile.default_of(variable));
     entry.ca_file = env(CA_VARIABLE).map(PathBuf::from);
     entry.ca_setting = Some(CA_VARIABLE);
 
     let sources = Sources { aws: &AwsConfig::default(), entry, region, env };
-    let (keys, name) = match &found {
-        Found::Key => (sources.environment()?, "AWS_ACCESS_KEY_ID in the environment".to_owned()),
-        Found::WebIdentity => (sources.web_identity()?, "AWS web identity (IRSA)".to_owned()),
-        Found::Container => (sources.container()?, "AWS container endpoint (ECS or Pod Identity)".to_owned()),
-        Found::Profile(profile) if profile.has_identity() || profile::named(env).is_some() => {
-            (sources.profile(profile)?, format!("AWS profile {}", profile.name()))
-        }
-        Found::Profile(profile) => {
-            let keys = probe_instance_role(&sources, outage).map_err(|problem| nothing_found(profile, &problem))?;
+    let (keys, name) = match source {
+        Source::Key => (sources.environment()?, "AWS_ACCESS_KEY_ID in the environment".to_owned()),
+        Source::WebIdentity => (sources.web_identity()?, "AWS web identity (IRSA)".to_owned()),
+        Source::Container => (sources.container()?, "AWS container endpoint (ECS or Pod Identity)".to_owned()),
+        Source::Profile => (sources.profile(&profile)?, format!("AWS profile {}", profile.name())),
+        Source::InstanceRole => {
+            let keys = probe_instance_role(&sources, outage).map_err(|problem| nothing_found(&profile, &problem))?;
             for variable in profile.files.dangling_variables(env) {
                 warn!("a file of AWS profiles is missing; using the EC2 instance role", variable = variable);
             }

@@ -4,6 +4,8 @@ use super::is_enabled;
 use crate::EnvLookup;
 use crate::error::ConfigError;
 
+/// The region of AWS's global endpoint. Other servers that speak S3 expect it unless they are configured otherwise.
+pub(super) const DEFAULT_REGION: &str = "us-east-1";
 pub(super) const FIPS_VARIABLE: &str = "AWS_USE_FIPS_ENDPOINT";
 pub(super) const DUALSTACK_VARIABLE: &str = "AWS_USE_DUALSTACK_ENDPOINT";
 

@@ -100,6 +100,12 @@ impl Profile {
         ProfileFiles::of(env).load(name.or_else(|| named(env)).as_deref().unwrap_or("default"))
     }
 
+    /// Returns a profile without settings. Reads no file.
+    pub(super) fn empty(env: EnvLookup<'_>) -> Self {
+        let texts = Texts { config: String::new(), credentials: String::new() };
+        Self { files: ProfileFiles::of(env), settings: texts.parse("default").expect("empty files are valid") }
+    }
+
     pub(super) fn name(&self) -> &str {
         self.settings.name()
     }
@@ -121,6 +127,32 @@ impl Profile {
     pub(super) fn has_identity(&self) -> bool {
         let mut settings = KEY_SETTINGS.iter().chain(&ROLE_SETTINGS).chain(&UNSUPPORTED_SETTINGS);
         settings.any(|setting| self.settings.get(setting).is_some())
+    }
+
+    /// Returns whether the profile has any setting that Kuorum knows. A missing profile has none.
+    pub(super) fn has_settings(&self) -> bool {
+        let has_default = DEFAULTS.iter().any(|(_, setting)| self.get(setting).is_some());
+        has_default || self.has_identity() || self.has_service_endpoints()
+    }
+
+    pub(super) fn require_settings(&self) -> Result<(), ConfigError> {
+        if self.has_settings() {
+            return Ok(());
+        }
+        Err(ConfigError::Invalid(format!("{self} is missing, or has no setting that Kuorum reads: check its name")))
+    }
+
+    fn has_service_endpoints(&self) -> bool {
+        self.get("services").is_some() || self.get("s3").is_some_and(|s3| s3.contains("endpoint_url"))
+    }
+
+    pub(super) fn refuse_service_endpoints(&self) -> Result<(), ConfigError> {
+        if !self.has_service_endpoints() {
+            return Ok(());
+        }
+        Err(ConfigError::Invalid(format!(
+            "{self} sets endpoints for single services, which Kuorum does not read: add ?endpoint=URL"
+        )))
     }
 
     pub(super) fn key(&self) -> Result<Option<AccessKey>, ConfigError> {

@@ -14,6 +14,10 @@ use crate::tests::env_of;
 const KEY: &str = "aws_access_key_id = OF_FILE\naws_secret_access_key = s3cret\n";
 const ROLE: &str = "role_arn = arn:aws:iam::123456789012:role/backups\n";
 const OPS: (&str, &str) = ("AWS_PROFILE", "ops");
+const VARIABLE_KEY: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+const IRSA: [(&str, &str); 2] = [("AWS_WEB_IDENTITY_TOKEN_FILE", "token"), ("AWS_ROLE_ARN", "arn")];
+const CONTAINER: (&str, &str) = ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1");
+const STS: (&str, &str) = ("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:1");
 
 fn home_with(config: &str, credentials: &str) -> TempDir {
     let home = tempfile::tempdir().unwrap();
@@ -54,23 +58,53 @@ fn id(keys: &Keys) -> String {
 }
 
 #[test]
-fn variables_come_before_profiles() {
+fn a_named_profile_comes_after_a_key_and_before_the_identity_of_a_pod() {
     let home = home_with(&format!("[profile ops]\n{KEY}"), &format!("[default]\n{KEY}"));
-    let set = [
-        ("AWS_ACCESS_KEY_ID", "a"),
-        ("AWS_SECRET_ACCESS_KEY", "b"),
-        ("AWS_WEB_IDENTITY_TOKEN_FILE", "token"),
-        ("AWS_ROLE_ARN", "arn"),
-        ("AWS_ENDPOINT_URL_STS", "http://127.0.0.1:1"),
-        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", "http://127.0.0.1:1"),
-        OPS,
-    ];
+    let set = [VARIABLE_KEY[0], VARIABLE_KEY[1], OPS, IRSA[0], IRSA[1], CONTAINER, STS];
     for (first, name) in
-        [(0, "environment"), (2, "web identity"), (5, "container"), (6, "profile ops"), (7, "profile default")]
+        [(0, "environment"), (2, "profile ops"), (3, "web identity"), (5, "container"), (6, "profile default")]
     {
         assert!(found(&home, &set[first..]).unwrap().0.contains(name), "{name}");
     }
-    assert!(found(&home_with("broken", "broken"), &set).is_ok());
+}
+
+#[test]
+fn a_pod_takes_the_role_of_a_named_profile_and_otherwise_keeps_its_identity() {
+    let pod = [OPS, IRSA[0], IRSA[1], CONTAINER, STS];
+    for (settings, name) in [
+        (&*format!("{ROLE}credential_source = EcsContainer"), "profile ops"),
+        (&format!("{ROLE}source_profile = pod\n[profile pod]\n{ROLE}web_identity_token_file = token"), "profile ops"),
+        ("region = eu-west-1", "web identity"),
+        ("", "web identity"),
+    ] {
+        let home = home_with(&format!("[profile ops]\n{settings}"), "");
+        assert!(found(&home, &pod).unwrap().0.contains(name), "{settings}");
+    }
+}
+
+#[test]
+fn a_named_profile_with_only_settings_leaves_the_identity_to_the_instance() {
+    let error = found(&home_with("[profile ops]\nregion = eu-west-1", ""), &[OPS]).err().unwrap().to_string();
+    assert!(error.contains("the EC2 instance role (AWS_EC2_METADATA_DISABLED"), "{error}");
+}
+
+#[test]
+fn an_invalid_file_is_an_error_only_where_it_may_name_the_identity() {
+    let home = home_with("broken", "broken");
+    assert!(found(&home, &[VARIABLE_KEY[0], VARIABLE_KEY[1], OPS]).is_ok());
+    assert!(found(&home, &[CONTAINER]).is_ok());
+    assert!(found(&home, &[CONTAINER, OPS]).err().unwrap().to_string().contains(".aws/config"));
+}
+
+#[test]
+fn the_settings_of_a_profile_apply_to_credentials_from_variables() {
+    let home = home_with("[default]\nca_bundle = ca.pem", "");
+    for variables in [&VARIABLE_KEY[..], &[CONTAINER]] {
+        let set = [variables, &[("HOME", home.path().to_str().unwrap())]].concat();
+        let mut entry = Credential::default();
+        discover(&mut entry, "us-east-1", MetadataOutage::Tolerated, &env_of(&set)).unwrap();
+        assert_eq!(entry.ca_file, Some("ca.pem".into()));
+    }
 }
 
 #[test]

@@ -27,8 +27,22 @@ use crate::{EnvLookup, proxy, xml_element};
 
 /// The usual time for all requests of one fetch.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The error codes of STS and Entra ID after which another attempt may succeed.
-const TRANSIENT_CODES: [&str; 3] = ["Throttling", "IDPCommunicationError", "temporarily_unavailable"];
+/// The error codes of STS and Entra ID after which another attempt may succeed. The AWS SDKs retry those of STS.
+const TRANSIENT_CODES: [&str; 12] = [
+    "Throttling",
+    "ThrottlingException",
+    "ThrottledException",
+    "RequestThrottled",
+    "RequestThrottledException",
+    "RequestLimitExceeded",
+    "TooManyRequestsException",
+    "RequestTimeout",
+    "RequestTimeoutException",
+    "IDPCommunicationError",
+    // STS also says this when it could not fetch the keys of the token's issuer.
+    "InvalidIdentityToken",
+    "temporarily_unavailable",
+];
 const SECRET_HEADERS: [&str; 4] =
     ["authorization", "x-amz-security-token", "x-aws-ec2-metadata-token", "x-identity-header"];
 
@@ -45,6 +59,8 @@ pub(crate) struct Issuer {
     pub(crate) variables: HashMap<String, String>,
     /// Rewrites a JSON response that is valid, but that reqsign would refuse.
     pub(crate) normalize: fn(&mut Map<String, Value>),
+    /// The statuses that are transient at this issuer, besides those that are so everywhere.
+    pub(crate) transient_statuses: &'static [u16],
 }
 
 /// The HTTP client of one fetch.
@@ -86,6 +102,7 @@ impl Issuer {
             timeout: TIMEOUT,
             variables: HashMap::new(),
             normalize: |_| {},
+            transient_statuses: &[],
         })
     }
 
@@ -142,7 +159,7 @@ impl Exchange {
         if response.status != 200 {
             headers.retain(|(name, _)| SECRET_HEADERS.contains(&name.as_str()));
             let secrets: Vec<String> = headers.into_iter().map(|(_, value)| value).chain(self.secret.clone()).collect();
-            return Err(refusal(&response, &secrets));
+            return Err(refusal(&response, &secrets, self.issuer.transient_statuses));
         }
         let Ok(mut fields) = serde_json::from_slice(&response.body) else {
             return Ok(Bytes::copy_from_slice(response.body.trim_ascii()));
@@ -159,7 +176,7 @@ impl fmt::Debug for Exchange {
 }
 
 /// Describes an error response of AWS or Azure by its code and message.
-fn refusal(response: &Response, secrets: &[String]) -> HttpFailure {
+fn refusal(response: &Response, secrets: &[String], transient_statuses: &[u16]) -> HttpFailure {
     let body = String::from_utf8_lossy(&response.body);
     let json: Value = serde_json::from_str(&body).unwrap_or_default();
     let field = |name: &str| json[name].as_str().or_else(|| xml_element(&body, name))?.lines().next();
@@ -176,8 +193,8 @@ fn refusal(response: &Response, secrets: &[String]) -> HttpFailure {
     let details = details.split(" Trace ID:").next().unwrap_or_default().trim_end_matches('.');
     let text = format!("it answers with status {}{details}", response.status);
 
-    // Azure's metadata service answers 410 while it is updated.
-    if matches!(response.status, 408 | 410 | 429 | 500..) || code.is_some_and(|code| TRANSIENT_CODES.contains(&code)) {
+    let is_busy = matches!(response.status, 408 | 429 | 500..) || transient_statuses.contains(&response.status);
+    if is_busy || code.is_some_and(|code| TRANSIENT_CODES.contains(&code)) {
         return transient(text);
     }
     HttpFailure::denied(text)
@@ -223,11 +240,14 @@ mod tests {
         for (status, body, error, details) in [
             (401, entra, HttpError::Denied, ": invalid_client: AADSTS1: * is bad"),
             (400, sts, HttpError::Connect, ": Throttling: *"),
+            (400, "<Code>InvalidIdentityToken</Code>", HttpError::Connect, ": InvalidIdentityToken"),
+            (400, "<Code>RequestLimitExceeded</Code>", HttpError::Connect, ": RequestLimitExceeded"),
+            (404, "", HttpError::Denied, ""),
             (429, "", HttpError::Connect, ""),
             (503, "<html>s3cret+", HttpError::Connect, ""),
         ] {
-            let failure =
-                refusal(&Response { status, headers: Vec::new(), body: body.into() }, &["s3cret+".to_owned()]);
+            let response = Response { status, headers: Vec::new(), body: body.into() };
+            let failure = refusal(&response, &["s3cret+".to_owned()], &[]);
             assert_eq!((failure.error, failure.text), (error, format!("it answers with status {status}{details}")));
         }
     }

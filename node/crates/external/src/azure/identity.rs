@@ -21,6 +21,8 @@ use crate::messages::HttpError;
 const AUTHORITY: &str = "https://login.microsoftonline.com";
 /// The metadata service of a virtual machine.
 const METADATA_URL: &str = "http://169.254.169.254/metadata/identity/oauth2/token";
+/// The metadata service answers with these while it is updated. Azure's SDKs retry them.
+const METADATA_UPDATE_STATUSES: [u16; 2] = [404, 410];
 /// The longest lifetime that is believed. Tokens of managed identities last for a day.
 const LIFETIME_MS_MAX: u64 = 2 * 86_400_000;
 const CLIENT_VARIABLE: &str = "AZURE_CLIENT_ID";
@@ -155,6 +157,7 @@ fn metadata_service(azure: &AzureConfig, entry: &Credential, env: EnvLookup<'_>)
     // App Service and Container Apps have an agent of their own.
     let agent = env("IDENTITY_ENDPOINT");
     let mut issuer = Issuer::local(named.as_deref().or(agent.as_deref()).unwrap_or(METADATA_URL), entry)?;
+    issuer.transient_statuses = &METADATA_UPDATE_STATUSES;
 
     for (variable, value) in [
         (METADATA_VARIABLE, named),
@@ -189,12 +192,23 @@ fn with_expiry(issued: Issued, now_ms: u64) -> Result<Expiring<String>, HttpFail
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::tests::serve_each;
     use crate::tests::env_of;
 
     /// The URL that tokens would be fetched from. Nothing is sent.
     fn url(table: &str, set: &[(&str, &str)]) -> Result<String, ConfigError> {
         let azure = toml::from_str(table).unwrap();
         Ok(Identity::new(IdentityKind::Workload, &azure, &Credential::default(), &env_of(set))?.issuer.url)
+    }
+
+    #[test]
+    fn a_metadata_service_that_is_updated_is_a_transient_failure() {
+        let (port, _served) = serve_each(&[Some((404, "")), Some((410, "")), Some((400, ""))]);
+        let azure = toml::from_str(&format!("endpoint = 'http://127.0.0.1:{port}/token'")).unwrap();
+        let identity = Identity::new(IdentityKind::Managed, &azure, &Credential::default(), &env_of(&[])).unwrap();
+        for error in [HttpError::Connect, HttpError::Connect, HttpError::Denied] {
+            assert_eq!(identity.add_to(&mut Vec::new()).unwrap_err().error, error);
+        }
     }
 
     #[test]

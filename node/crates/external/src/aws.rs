@@ -22,7 +22,7 @@ pub use self::discovery::AwsSettings;
 pub(crate) use self::discovery::discover;
 use self::keys::Keys;
 use self::profile::Profile;
-pub(crate) use self::region::{BucketLocation, ReportedLocation};
+pub(crate) use self::region::{BucketLocation, ReportedLocation, with_region_advice};
 pub(crate) use self::signer::{SigV4Signer, UnsignedRequest};
 use self::sources::Sources;
 use crate::EnvLookup;

@@ -17,6 +17,7 @@ use reqsign_crypto_rustcrypto::RustCryptoProvider;
 use serde_json::{Map, Value};
 use ureq::{Proxy, http};
 
+use crate::aws::with_region_advice;
 use crate::base_url::{BaseUrl, RequestTarget, percent_encode};
 use crate::client::{HttpClient, HttpFailure, HttpRoute, header_pairs};
 use crate::clock;
@@ -154,7 +155,8 @@ impl Exchange {
         let client = &self.issuer.client;
         let head = client.request(request.method().as_str(), &target, &headers)?;
         let time_left = self.deadline.saturating_duration_since(clock::now());
-        let response = client.send_once(head, request.body(), time_left)?;
+        let sent = client.send_once(head, request.body(), time_left);
+        let response = sent.map_err(|failure| with_region_advice(failure, &self.issuer.base_url))?;
 
         if response.status != 200 {
             headers.retain(|(name, _)| SECRET_HEADERS.contains(&name.as_str()));

@@ -14,7 +14,7 @@ use kuorum_base::clock;
 use kuorum_plugin_support::headers;
 use parking_lot::Mutex;
 
-use crate::aws::{BucketLocation, ReportedLocation, SigV4Signer, UnsignedRequest};
+use crate::aws::{BucketLocation, ReportedLocation, SigV4Signer, UnsignedRequest, with_region_advice};
 use crate::azure::{AzureLogin, SasToken};
 use crate::base_url::{BaseUrl, RequestTarget};
 use crate::client::{HttpClient, HttpFailure, HttpRoute, header};
@@ -125,8 +125,9 @@ impl GrantedServer {
     fn send_once(&self, request: &Request) -> Result<Response, HttpFailure> {
         let authorized = self.authorize(request, Some(&request.body))?;
         let AuthorizedRequest { target, headers, .. } = &authorized;
-        let response = authorized.client().send(&request.method, target, headers, authorized.body(request));
-        let response = response.map_err(|failure| authorized.screen_failure(failure))?;
+        let sent = authorized.client().send(&request.method, target, headers, authorized.body(request));
+        let sent = sent.map_err(|failure| authorized.screen_failure(failure));
+        let response = sent.map_err(|failure| with_region_advice(failure, &authorized.session.base_url))?;
         // The server decides whether a token has expired, since this member's clock may be wrong.
         let refused = authorized.sas.as_ref().filter(|_| response.status == 403);
         match refused.and_then(|sas| sas.expiry(clock::unix_ms())) {

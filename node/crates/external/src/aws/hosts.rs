@@ -57,6 +57,12 @@ pub(super) fn s3_host_in(region: &str, host: &str) -> Option<String> {
     (is_s3 && is_aws_region(region)).then(|| format!("{}.{region}.{domain}", labels.join(".")))
 }
 
+/// Returns whether a host is one of AWS's own in the region that applies if none is named.
+pub(super) fn is_in_default_region(host: &str) -> bool {
+    let (domain, dualstack_domain) = domains(DEFAULT_REGION);
+    [domain, dualstack_domain].iter().any(|domain| host.ends_with(&format!(".{DEFAULT_REGION}.{domain}")))
+}
+
 /// Returns the domain of a region, and that of its dual-stack endpoints other than S3's.
 fn domains(region: &str) -> (&'static str, &'static str) {
     match region.split('-').next() {

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use super::hosts;
 use crate::base_url::BaseUrl;
-use crate::client::header;
-use crate::messages::Response;
+use crate::client::{HttpFailure, header};
+use crate::messages::{HttpError, Response};
 use crate::xml_element;
 
 /// The length of a DNS label.
@@ -59,9 +59,34 @@ impl ReportedLocation {
     }
 }
 
+/// Advises to name the region, if a request has not reached AWS's default one. A VPC endpoint or a firewall often lets
+/// only the own region through, so that S3 can't report the right one.
+pub(crate) fn with_region_advice(mut failure: HttpFailure, asked: &BaseUrl) -> HttpFailure {
+    let is_unreachable = matches!(failure.error, HttpError::Dns | HttpError::Connect | HttpError::Timeout);
+    if is_unreachable && hosts::is_in_default_region(asked.host()) {
+        failure.text += "; if the bucket is in another region, add ?region=REGION to the s3:// URL";
+    }
+    failure
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_unreachable_default_region_draws_the_advice_to_name_another() {
+        for (error, host, is_advised) in [
+            (HttpError::Timeout, "s3.us-east-1.amazonaws.com", true),
+            (HttpError::Dns, "sts.us-east-1.api.aws", true),
+            (HttpError::Tls, "s3.us-east-1.amazonaws.com", false),
+            (HttpError::Timeout, "s3.eu-west-1.amazonaws.com", false),
+            (HttpError::Timeout, "s3.us-east-1.example.com", false),
+        ] {
+            let asked = BaseUrl::parse(&format!("https://{host}")).unwrap();
+            let failure = with_region_advice(HttpFailure::new(error, "no response"), &asked);
+            assert_eq!(failure.text.contains("?region="), is_advised, "{error:?} at {host}");
+        }
+    }
 
     #[test]
     fn a_refusal_that_names_another_region_moves_the_bucket() {

@@ -12,6 +12,8 @@ pub(crate) const PART_MIB_MAX: u32 = 16;
 const DAYS_MAX: u32 = 36_500;
 /// SSE-C is not supported: its key would be in the configuration, which is replicated and displayed.
 const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
+pub(crate) const ENCRYPTION_HEADER: &str = "x-amz-server-side-encryption";
+pub(crate) const KMS_KEY_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 /// The configuration.
 #[derive(Deserialize)]
@@ -45,15 +47,15 @@ pub struct Config {
 pub(crate) struct Encryption {
     /// One of [`ENCRYPTIONS`].
     #[serde(default = "default_encryption")]
-    mode: String,
+    pub(crate) mode: String,
     #[serde(default)]
-    kms_key_id: Option<String>,
+    pub(crate) kms_key_id: Option<String>,
 }
 
 impl Encryption {
     pub(crate) fn headers(&self) -> Headers {
-        let key = self.kms_key_id.clone().map(|id| ("x-amz-server-side-encryption-aws-kms-key-id".into(), id));
-        [("x-amz-server-side-encryption".into(), self.mode.clone())].into_iter().chain(key).collect()
+        let key = self.kms_key_id.clone().map(|id| (KMS_KEY_HEADER.into(), id));
+        [(ENCRYPTION_HEADER.into(), self.mode.clone())].into_iter().chain(key).collect()
     }
 }
 

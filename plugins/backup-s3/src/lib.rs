@@ -3,6 +3,7 @@
 mod answer;
 mod bucket;
 mod config;
+mod confirm;
 mod deleted;
 mod listing;
 mod lock;

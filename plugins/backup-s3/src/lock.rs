@@ -15,11 +15,14 @@ use crate::{
     answer::Answer,
     bucket::{Bucket, Call, Headers},
     config::{Lock, Mode},
+    confirm,
     listing::Listed,
     moment::Moment,
     name::{self, Kind},
 };
 
+pub(crate) const MODE_HEADER: &str = "x-amz-object-lock-mode";
+pub(crate) const UNTIL_HEADER: &str = "x-amz-object-lock-retain-until-date";
 const HOUR_SECONDS: i64 = 3600;
 /// The least time by which a new lock exceeds `days`: the default interval of full backups, and an hour for delays.
 const SLACK_SECONDS: i64 = 25 * HOUR_SECONDS;
@@ -34,7 +37,7 @@ const RESUME_MS: u32 = 1_000;
 /// The lock of one object.
 #[derive(Clone, Copy)]
 pub(crate) struct Retention {
-    mode: Mode,
+    pub(crate) mode: Mode,
     pub(crate) until: Moment,
 }
 
@@ -56,17 +59,14 @@ struct Effort {
 impl Retention {
     /// The lock in the response to a HEAD, unless it has ended.
     pub(crate) fn of(object: &Answer) -> Option<Self> {
-        let until = object.header("x-amz-object-lock-retain-until-date").and_then(Moment::of_list)?;
-        let is_compliance = object.header("x-amz-object-lock-mode") == Some(Mode::Compliance.as_str());
+        let until = object.header(UNTIL_HEADER).and_then(Moment::of_list)?;
+        let is_compliance = object.header(MODE_HEADER) == Some(Mode::Compliance.as_str());
         let mode = if is_compliance { Mode::Compliance } else { Mode::Governance };
         object.now().is_some_and(|now| now < until).then_some(Self { mode, until })
     }
 
     pub(crate) fn headers(self) -> Headers {
-        vec![
-            ("x-amz-object-lock-mode".into(), self.mode.as_str().into()),
-            ("x-amz-object-lock-retain-until-date".into(), self.until.text()),
-        ]
+        vec![(MODE_HEADER.into(), self.mode.as_str().into()), (UNTIL_HEADER.into(), self.until.text())]
     }
 
     /// Whether the object and all its bases are locked until `moment`.
@@ -108,7 +108,12 @@ impl ChainLock {
     pub(crate) fn advance(&mut self, bucket: &Bucket) -> Result<(), Failure> {
         let mut effort = Effort::default();
         while let Some(key) = self.pending.last().filter(|_| !effort.is_spent()) {
+            let is_first = effort.requests == 0;
             extend(bucket, key, self.retention, &mut effort)?;
+            // A server that ignores one extension ignores all.
+            if is_first {
+                confirm::reported_lock(bucket, key)?.require_until(key, self.retention.until)?;
+            }
             self.pending.pop();
         }
         Ok(())

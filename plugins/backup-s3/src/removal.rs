@@ -5,11 +5,13 @@
 use kuorum_plugin_sdk::{Failure, host::log};
 
 use crate::{
-    answer::Answer,
+    answer::{Answer, reason},
     bucket::{Bucket, version_query},
     lock::Retention,
     name::{self, PIECE_MARK},
 };
+
+pub(crate) const VERSION_HEADER: &str = "x-amz-version-id";
 
 /// The removals of one instance of the plugin. The host removes hundreds of pieces with one.
 #[derive(Default)]
@@ -31,7 +33,7 @@ impl Remover {
         if !is_piece {
             refuse_locked(name, &object)?;
         }
-        if let Some(version) = object.header("x-amz-version-id") {
+        if let Some(version) = object.header(VERSION_HEADER) {
             match bucket.delete(&key, &version_query(version)) {
                 // The permission is missing, or the piece is locked. Cloudflare R2 has version ids, and no versions.
                 Err(Failure::Permanent(_)) => {}
@@ -47,6 +49,16 @@ impl Remover {
             log::info(message, &[("id", name::id(name))]);
         }
         Ok(())
+    }
+}
+
+/// Takes back an upload that has failed after it was stored. An object that can't be deleted is hidden, so that it
+/// does not pass for a good backup.
+pub(crate) fn discard(bucket: &Bucket, key: &str, version: Option<&str>) {
+    let is_deleted = version.is_some_and(|version| bucket.delete(key, &version_query(version)).is_ok());
+    if !is_deleted && let Err(failure) = bucket.delete(key, "") {
+        let fields = [("object", key), ("reason", reason(&failure))];
+        log::warn("a backup without its lock or encryption stays in the bucket", &fields);
     }
 }
 

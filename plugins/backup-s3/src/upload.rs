@@ -9,7 +9,9 @@ use crate::{
     answer::{Answer, unfit},
     bucket::{Bucket, Call, Headers, escaped},
     config::{Encryption, PART_MIB_MAX},
+    confirm,
     lock::ChainLock,
+    removal::{self, VERSION_HEADER},
 };
 
 const MIB: usize = 1 << 20;
@@ -83,8 +85,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Completes the multipart upload.
-    fn join(&mut self, id: &str) -> Result<(), Failure> {
+    /// Completes the multipart upload. Returns the response, or `None` if that was lost.
+    fn join(&self, id: &str) -> Result<Option<Answer>, Failure> {
         let part = |(number, tag)| format!("<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>");
         let parts: String = (1..).zip(&self.parts).map(part).collect();
         let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into_bytes();
@@ -93,8 +95,31 @@ impl Upload {
         match self.bucket.ask(&call, |answer| answer.document("CompleteMultipartUpload")) {
             // An attempt whose response was lost may have succeeded. The retry then finds no upload.
             Err(failure) if !self.is_stored() => Err(failure),
-            _ => Ok(()),
+            outcome => Ok(outcome.ok()),
         }
+    }
+
+    /// Sends the rest, and makes the object visible. Returns the last response, or `None` if that was lost.
+    fn complete(&mut self) -> Result<Option<Answer>, Failure> {
+        let rest = mem::take(&mut self.rest);
+        let Some(id) = self.id.clone() else {
+            let headers = [self.properties(), self.bucket.checksum(&rest)].concat();
+            let call = Call { headers, body: &rest, ..Call::new("PUT", &self.key, "") };
+            return self.bucket.ask(&call, Answer::accepted).map(Some);
+        };
+
+        if !rest.is_empty() {
+            self.send_part(&rest)?;
+        }
+        let joined = self.join(&id)?;
+        self.id = None;
+        Ok(joined)
+    }
+
+    /// Checks that the object has all of [`Self::properties`].
+    fn confirm(&self, stored: Option<&Answer>) -> Result<(), Failure> {
+        confirm::encryption(&self.bucket, &self.key, stored)?;
+        self.lock.iter().try_for_each(|lock| confirm::lock(&self.bucket, &self.key, lock.retention))
     }
 
     /// Whether the server lists the object with all its bytes.
@@ -125,18 +150,15 @@ impl BlobWriter for Upload {
     fn commit(mut self) -> Result<(), Failure> {
         // Lock the bases first: a stored backup must never lack them.
         self.lock.iter_mut().try_for_each(|lock| lock.finish(&self.bucket))?;
-        let rest = mem::take(&mut self.rest);
-        if self.id.is_none() {
-            let headers = [self.properties(), self.bucket.checksum(&rest)].concat();
-            self.bucket.ask(&Call { headers, body: &rest, ..Call::new("PUT", &self.key, "") }, Answer::accepted)?;
-        } else if !rest.is_empty() {
-            self.send_part(&rest)?;
+        let stored = self.complete()?;
+
+        let confirmed = self.confirm(stored.as_ref());
+        // After a transient failure nothing speaks against the object, so it stays, as after a lost response.
+        if let Err(Failure::Permanent(_)) = confirmed {
+            let version = stored.as_ref().and_then(|stored| stored.header(VERSION_HEADER));
+            removal::discard(&self.bucket, &self.key, version);
         }
-        if let Some(id) = self.id.clone() {
-            self.join(&id)?;
-            self.id = None;
-        }
-        Ok(())
+        confirmed
     }
 }
 

@@ -12,18 +12,27 @@ use kuorum_plugin_sdk::{
 
 const MIB: usize = 1 << 20;
 
-/// Answers each request with what `body` returns, and keeps a line about it.
+/// Answers each request with what `body` returns, and keeps a line about it. It reports each lock and
+/// encryption that was asked for.
 fn server(mut answer: impl FnMut(&Request) -> (u16, &'static str) + 'static) -> Rc<RefCell<Vec<String>>> {
     let asked = Rc::new(RefCell::new(Vec::new()));
     let lines = Rc::clone(&asked);
+    let mut properties = Vec::new();
     testing::outbound_http::answer(move |request| {
+        if request.path.ends_with("?retention") {
+            properties.push(("x-amz-object-lock-mode".into(), "COMPLIANCE".into()));
+            properties.push(("x-amz-object-lock-retain-until-date".into(), "2026-12-28T00:00:00Z".into()));
+        }
+        let asked_for = request.headers.iter().filter(|(name, _)| name.starts_with("x-amz-"));
+        properties.extend(asked_for.map(|&(name, value)| (name.to_owned(), value.to_owned())));
+
         let headers: String = request.headers.iter().map(|(name, value)| format!(" {name}={value}")).collect();
         let line = format!("{} {} {}{headers}", request.method, request.path, request.body.len());
         lines.borrow_mut().push(line);
         let (status, body) = answer(request);
         let headers = [("date", "Sat, 19 Dec 2026 18:20:00 GMT"), ("etag", "\"tag\"")];
-        let headers = headers.map(|(name, value)| (name.into(), value.into())).to_vec();
-        Ok(Response { status, headers, body: body.into() })
+        let headers = headers.map(|(name, value)| (name.into(), value.into()));
+        Ok(Response { status, headers: [&headers[..], &properties].concat(), body: body.into() })
     });
     asked
 }
@@ -72,7 +81,9 @@ fn a_small_backup_is_one_object_with_a_lock_and_so_is_its_base() {
         "GET /backups?list-type=2&delimiter=%2F&prefix=a%2F 0".to_string(),
         "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
         "PUT /backups/a/b1%403%400%400%40%40?retention 101 content-md5=2jmMz69caG2gPon6zcyXow==".to_string(),
+        "HEAD /backups/a/b1%403%400%400%40%40 0".to_string(),
         format!("PUT /backups/a/b2%407%400%400%40%40b1 {MIB} {lock} content-md5=ttgbNgpWctgMJ0MPORU+LA=="),
+        "HEAD /backups/a/b2%407%400%400%40%40b1 0".to_string(),
     ];
     assert_eq!(*asked.borrow(), expected);
 }

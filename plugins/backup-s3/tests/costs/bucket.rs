@@ -30,6 +30,8 @@ pub(crate) struct Bucket {
     pub(crate) has_idle_version_ids: bool,
     /// Whether the key lacks `s3:DeleteObjectVersion`.
     pub(crate) keeps_versions: bool,
+    /// Whether `?retention` succeeds without an effect.
+    pub(crate) ignores_extensions: bool,
     pub(crate) default_retention_days: Option<i64>,
     pub(crate) now_ms: i64,
     /// The time that each request takes.
@@ -71,6 +73,7 @@ impl Bucket {
             _ if self.denies_from.is_some_and(|count| self.requests.len() > count) => self.response(403, ""),
             "UPLOADS" => self.response(200, "<ListMultipartUploadsResult></ListMultipartUploadsResult>"),
             "LIST" => self.list(query),
+            "RETENTION" if self.ignores_extensions => self.response(200, ""),
             "RETENTION" => self.put_retention(&key, std::str::from_utf8(request.body).expect("XML")),
             "PUT" => self.put(key, request),
             "HEAD" => self.head(&key),

@@ -142,10 +142,10 @@ fn extensions(requests: &[&str]) -> usize {
 fn requests_are_the_same_after_ten_and_after_ten_thousand_backups() {
     for (bucket, days, increment, removal) in [
         (Bucket::default(), None, &["LIST", "UPLOADS", "PUT"][..], &["LIST", "DELETE"][..]),
-        (versioned(), Some(7), &["LIST", "UPLOADS", "LIST", "HEAD", "PUT"], &["LIST", "HEAD", "DELETE"]),
+        (versioned(), Some(7), &["LIST", "UPLOADS", "LIST", "HEAD", "PUT", "HEAD"], &["LIST", "HEAD", "DELETE"]),
     ] {
         let mut chain = Chain::new(bucket, days);
-        assert_eq!(chain.back_up(), ["LIST", "UPLOADS", "PUT"]);
+        assert_eq!(chain.back_up(), ["LIST", "UPLOADS", "PUT", "HEAD"][..3 + days.iter().len()]);
         chain.remove_first_piece();
         for length in [10, 10_000] {
             chain.grow(length - chain.length, 8);
@@ -231,6 +231,16 @@ fn an_extension_that_is_interrupted_anywhere_keeps_the_order_and_goes_on() {
 }
 
 #[test]
+fn an_extension_that_the_server_ignores_fails_the_backup() {
+    let mut chain = Chain::new(Bucket { ignores_extensions: true, ..versioned() }, Some(7));
+    chain.grow(3, 60);
+    chain.wait(2 * DAY);
+    let failure = chain.try_back_up();
+    assert!(matches!(&failure, Err(Failure::Permanent(why)) if why.contains("its lock ends at")), "{failure:?}");
+    assert_eq!(chain.bucket.borrow().objects.len(), 3);
+}
+
+#[test]
 fn a_long_chain_is_extended_within_the_limits_of_the_host() {
     let mut chain = Chain::new(versioned(), Some(7));
     chain.grow(8_640, 10);
@@ -263,7 +273,7 @@ fn a_chain_with_other_locks_or_none_is_extended_once() {
         assert_eq!(extensions(&chain.back_up()), 10);
         let until = |number| chain.lock(number).expect("a lock").until;
         assert!((0..10).all(|number| until(number) >= until(10)), "{default_retention_days:?}");
-        assert_eq!(chain.back_up().len(), 5);
+        assert_eq!(chain.back_up().len(), 6);
     }
 }
 
@@ -312,7 +322,7 @@ fn a_marker_is_locked_as_long_as_its_base_and_extends_nothing() {
         chain.grow(3, 60);
         chain.wait(pause_days * DAY);
         let requests = chain.upload(Meta { id: MARKER.into(), base: Some(id(2)), ..Meta::default() }, 1);
-        assert_eq!(requests, Ok(vec!["LIST", "LIST", "HEAD", "PUT"]));
+        assert_eq!(requests, Ok(["LIST", "LIST", "HEAD", "PUT", "HEAD"][..4 + usize::from(is_locked)].to_vec()));
         let marker = chain.bucket.borrow_mut().objects.pop_last().expect("the marker").1;
         assert_eq!(marker, chain.lock(2).filter(|_| is_locked));
     }

@@ -295,7 +295,7 @@ impl PluginHost {
     pub fn prepare(&self, revision: &PluginSource) -> Result<PreparedPlugin, PrepareError> {
         let inspected = inspect::inspect(&revision.component).map_err(PrepareError::File)?;
         let manifest = Manifest::parse(&inspected.manifest).map_err(PrepareError::Manifest)?;
-        let limits = manifest.allow(&revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
+        manifest.allow(&revision.grants, &revision.limits).map_err(PrepareError::Manifest)?;
         manifest.allow_external(&revision.external).map_err(PrepareError::Manifest)?;
         let access =
             self.external.resolve(&revision.external, &manifest.requested_methods()).map_err(PrepareError::Grant)?;
@@ -309,6 +309,7 @@ impl PluginHost {
             None => (self.kinds(&component)?, revision.config.clone()),
         };
         check_kinds(&kinds, &manifest).map_err(PrepareError::Manifest)?;
+        let limits = PluginLimits::resolve(revision.limits.or(manifest.limits), &kinds);
         let template = self.template(revision, config, access, limits, &component, &kinds)?;
         for (name, text) in manifest.unusable(&revision.external, &kinds) {
             let line = script.as_ref().map_or(0, |script| script.line_of(name));
@@ -329,7 +330,7 @@ impl PluginHost {
             later => later.map_err(PrepareError::Start)?,
         };
         // A long deadline matters as much as a high fuel limit, because host calls cost time but no fuel.
-        let may_take_long = limits.fuel > limits::FUEL_DEFAULT || limits.deadline_ms > limits::DEADLINE_MS_DEFAULT;
+        let may_take_long = limits.fuel > limits::ADMISSION.fuel || limits.deadline_ms > limits::ADMISSION.deadline_ms;
         let pool = InstancePool::new(limits.memory_bytes);
         if template.admission.is_some() {
             pool.add(&template, live).map_err(PrepareError::Start)?;
@@ -554,8 +555,8 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// Checks that the manifest requests every granted prefix. Returns the effective limits.
-    pub fn allow(&self, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<PluginLimits, ManifestError> {
+    /// Checks that the manifest requests every granted prefix, and that the limits are in range.
+    pub fn allow(&self, grants: &[impl AsRef<[u8]>], limits: &RequestedLimits) -> Result<(), ManifestError> {
         let requested = Prefixes::of(self.kv_read.iter().map(|prefix| prefix.0.as_slice()));
         if let Some(grant) = grants.iter().find(|grant| !requested.cover(grant.as_ref())) {
             let grant = grant.as_ref().escape_ascii();
@@ -564,7 +565,7 @@ impl Manifest {
                  the manifest"
             )));
         }
-        PluginLimits::resolve(limits, &self.limits)
+        limits.check()
     }
 
     /// Returns the prefixes that the manifest requests and that these grants do not fully cover.
@@ -656,11 +657,6 @@ impl PreparedPlugin {
     /// Returns every kind that the component exports, including any that this release does not call.
     pub fn kinds(&self) -> &[PolicyKind] {
         &self.0.kinds
-    }
-
-    /// Returns whether the plugin is a script, or imports WASI.
-    pub fn has_runtime(&self) -> bool {
-        self.0.template.plugin.has_runtime
     }
 
     /// Returns whether an instance may remember earlier calls. A script's never does.

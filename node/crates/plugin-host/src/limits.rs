@@ -2,6 +2,8 @@
 //!
 //! Fuel measures CPU work, the same on every machine. The deadline stops work that costs time but no fuel. Both are per
 //! call. Memory is limited per instance, and for the instances of all plugins together.
+//!
+//! The defaults depend on a plugin's kind, and not on its language. They are low where a write waits for the call.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,26 +13,35 @@ use kuorum_base::machine::memory_bytes;
 use serde::{Deserialize, Serialize};
 use wasmtime::ResourceLimiter;
 
+use super::PolicyKind;
 use super::advice::Limit;
 use crate::error::ManifestError;
 
-/// About 10 ms of a slow plugin, and 20 ms of a script. A check written in Rust uses a few thousand.
-pub(super) const FUEL_DEFAULT: u64 = 20_000_000;
+/// The defaults of an admission plugin.
+pub(super) const ADMISSION: PluginLimits = PluginLimits {
+    // About 10 ms of a slow plugin, and 20 ms of a script. A check written in Rust uses a few thousand.
+    fuel: 20_000_000,
+    memory_bytes: 32 << 20,
+    // Far longer than the fuel lasts, so that a plugin does not fail only because its thread was not scheduled.
+    deadline_ms: 100,
+};
+/// The defaults of a compaction, quota or backup schedule plugin. They suffice for 10,000 backups in every language.
+const PERIODIC: PluginLimits = PluginLimits { fuel: 2_000_000_000, memory_bytes: 128 << 20, deadline_ms: 5_000 };
+/// The defaults of a backup target. One call may read the whole listing of a storage.
+const BACKUP_TARGET: PluginLimits = PluginLimits { fuel: FUEL_MAX, deadline_ms: DEADLINE_MS_MAX, ..PERIODIC };
+
 /// Some seconds. Interpreted languages need a hundred times the fuel of compiled ones.
 pub(super) const FUEL_MAX: u64 = 5_000_000_000;
-const MEMORY_BYTES_DEFAULT: u64 = 32 << 20;
 /// Components made from Python and JavaScript need 64 to 128 MiB.
 pub(super) const MEMORY_BYTES_MAX: u64 = 256 << 20;
 /// All plugins together may use the memory of the machine or container, divided by this.
 const MEMORY_DIVISOR: u64 = 4;
-/// Far longer than the default fuel lasts, so that a plugin does not fail only because its thread was not scheduled.
-pub(super) const DEADLINE_MS_DEFAULT: u32 = 100;
 pub(super) const DEADLINE_MS_MAX: u32 = 10_000;
 
 /// The budget of each setup call: start functions, `validate-config` and `configure`. Only for threads that may block.
 pub(super) const SETUP: CallBudget = CallBudget { fuel: FUEL_MAX, deadline_ms: DEADLINE_MS_MAX };
 /// The setup budget on an I/O worker, the same as for any call there.
-pub(super) const SETUP_INLINE: CallBudget = CallBudget { fuel: FUEL_DEFAULT, deadline_ms: DEADLINE_MS_DEFAULT };
+pub(super) const SETUP_INLINE: CallBudget = ADMISSION.budget();
 
 /// Elements of all tables of an instance. CPython has some 10,000.
 pub(super) const TABLE_ELEMENTS_MAX: usize = 100_000;
@@ -64,6 +75,22 @@ impl RequestedLimits {
             deadline_ms: set(deadline_ms).map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
         }
     }
+
+    /// Returns these limits, and those of `other` where they are missing.
+    pub(super) fn or(self, other: Self) -> Self {
+        Self {
+            fuel: self.fuel.or(other.fuel),
+            memory_bytes: self.memory_bytes.or(other.memory_bytes),
+            deadline_ms: self.deadline_ms.or(other.deadline_ms),
+        }
+    }
+
+    /// The error names the limit that is out of range.
+    pub(super) fn check(self) -> Result<(), ManifestError> {
+        check_range("fuel", self.fuel, FUEL_MAX)?;
+        check_range("memory_bytes", self.memory_bytes, MEMORY_BYTES_MAX)?;
+        check_range("deadline_ms", self.deadline_ms.map(u64::from), DEADLINE_MS_MAX.into())
+    }
 }
 
 /// The effective limits.
@@ -84,28 +111,32 @@ pub(super) struct CallBudget {
 }
 
 impl PluginLimits {
-    /// Returns the effective limits. The operator's limits override the manifest's. The error names the limit that is
-    /// out of range.
-    pub(super) fn resolve(operator: &RequestedLimits, manifest: &RequestedLimits) -> Result<Self, ManifestError> {
-        let fuel = operator.fuel.or(manifest.fuel).unwrap_or(FUEL_DEFAULT);
-        let memory_bytes = operator.memory_bytes.or(manifest.memory_bytes).unwrap_or(MEMORY_BYTES_DEFAULT);
-        let deadline_ms = operator.deadline_ms.or(manifest.deadline_ms).unwrap_or(DEADLINE_MS_DEFAULT);
-        check_range("fuel", fuel, FUEL_MAX)?;
-        check_range("memory_bytes", memory_bytes, MEMORY_BYTES_MAX)?;
-        check_range("deadline_ms", deadline_ms.into(), DEADLINE_MS_MAX.into())?;
-        Ok(Self { fuel, memory_bytes, deadline_ms })
+    /// Returns the effective limits of a plugin with these kinds.
+    pub(super) fn resolve(requested: RequestedLimits, kinds: &[PolicyKind]) -> Self {
+        let default = Self::default_of(kinds);
+        Self {
+            fuel: requested.fuel.unwrap_or(default.fuel),
+            memory_bytes: requested.memory_bytes.unwrap_or(default.memory_bytes),
+            deadline_ms: requested.deadline_ms.unwrap_or(default.deadline_ms),
+        }
     }
 
-    pub(super) fn budget(&self) -> CallBudget {
+    /// All kinds of a plugin share its limits. Admission decides, so that a second kind can't let it hold up writes.
+    fn default_of(kinds: &[PolicyKind]) -> Self {
+        if kinds.contains(&PolicyKind::Admission) {
+            return ADMISSION;
+        }
+        if kinds.contains(&PolicyKind::BackupTarget) { BACKUP_TARGET } else { PERIODIC }
+    }
+
+    pub(super) const fn budget(&self) -> CallBudget {
         CallBudget { fuel: self.fuel, deadline_ms: self.deadline_ms }
     }
 }
 
-fn check_range(name: &str, requested: u64, max: u64) -> Result<(), ManifestError> {
-    match requested {
-        1.. if requested <= max => Ok(()),
-        _ => Err(ManifestError::Invalid(format!("limits.{name} is {requested}, and must be from 1 to {max}"))),
-    }
+fn check_range(name: &str, requested: Option<u64>, max: u64) -> Result<(), ManifestError> {
+    let Some(requested) = requested.filter(|requested| !(1..=max).contains(requested)) else { return Ok(()) };
+    Err(ManifestError::Invalid(format!("limits.{name} is {requested}, and must be from 1 to {max}")))
 }
 
 /// The memory of all instances of a host, and its limit.
@@ -263,13 +294,21 @@ mod tests {
     fn the_operator_overrides_the_manifest_and_both_the_default() {
         let manifest = RequestedLimits { fuel: Some(5), memory_bytes: Some(1 << 20), deadline_ms: None };
         let operator = RequestedLimits { fuel: Some(7), ..RequestedLimits::default() };
-        let limits = PluginLimits::resolve(&operator, &manifest).unwrap();
-        assert_eq!(limits, PluginLimits { fuel: 7, memory_bytes: 1 << 20, deadline_ms: DEADLINE_MS_DEFAULT });
+        for (kind, deadline_ms) in [(PolicyKind::Admission, 100), (PolicyKind::BackupSchedule, 5_000)] {
+            let limits = PluginLimits::resolve(operator.or(manifest), &[kind]);
+            assert_eq!(limits, PluginLimits { fuel: 7, memory_bytes: 1 << 20, deadline_ms });
+        }
+    }
+
+    #[test]
+    fn a_second_kind_does_not_raise_the_limits_of_an_admission_plugin() {
+        for kind in PolicyKind::ALL {
+            assert_eq!(PluginLimits::resolve(RequestedLimits::default(), &[kind, PolicyKind::Admission]), ADMISSION);
+        }
     }
 
     fn limiter(total: &Arc<TotalMemory>) -> StoreLimiter {
-        let limits = PluginLimits::resolve(&RequestedLimits::default(), &RequestedLimits::default()).unwrap();
-        StoreLimiter::new(&limits, Arc::clone(total))
+        StoreLimiter::new(&ADMISSION, Arc::clone(total))
     }
 
     #[test]
@@ -298,14 +337,9 @@ mod tests {
     #[test]
     fn a_limit_beyond_the_greatest_is_named() {
         let requested = RequestedLimits { deadline_ms: Some(60_000), ..RequestedLimits::default() };
-        let error = PluginLimits::resolve(&RequestedLimits::default(), &requested).unwrap_err().to_string();
+        let error = requested.check().unwrap_err().to_string();
         assert_eq!(error, "limits.deadline_ms is 60000, and must be from 1 to 10000");
         let none = RequestedLimits { fuel: Some(0), ..RequestedLimits::default() };
-        assert!(
-            PluginLimits::resolve(&none, &RequestedLimits::default())
-                .unwrap_err()
-                .to_string()
-                .starts_with("limits.fuel is 0")
-        );
+        assert!(none.check().unwrap_err().to_string().starts_with("limits.fuel is 0"));
     }
 }

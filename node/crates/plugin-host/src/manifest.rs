@@ -9,7 +9,7 @@ use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::external::{RequestedDirectory, RequestedServer};
-use super::limits::{PluginLimits, RequestedLimits};
+use super::limits::RequestedLimits;
 use crate::error::ManifestError;
 
 pub(super) const SECTION: &str = "kuorum-manifest";
@@ -229,7 +229,7 @@ impl Manifest {
         check_prefixes("kv_read", &self.kv_read)?;
         check_prefixes("quota.prefixes", self.quota_prefixes())?;
         self.check_external()?;
-        PluginLimits::resolve(&RequestedLimits::default(), &self.limits)?;
+        self.limits.check()?;
         self.admission.as_ref().map_or(Ok(()), AdmissionManifest::check)
     }
 }

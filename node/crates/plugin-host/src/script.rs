@@ -26,8 +26,6 @@ pub(super) const INSTRUCTIONS_PER_FUEL: u64 = 2;
 /// An instance may exceed a script's memory limit by that limit divided by this. The barrier's tables and alignment
 /// take up to a tenth, which the engine of 0.2.0 did not need.
 pub(super) const MEMORY_OVERHEAD_DIVISOR: u64 = 8;
-/// The default limits of a script that no request waits for. Its input may list thousands of backups.
-const PERIODIC_LIMITS: [(&str, u64); 3] = [("fuel", 2_000_000_000), ("memory_bytes", 64 << 20), ("deadline_ms", 5_000)];
 
 pub(super) static ENGINE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let (compressed, mut component) = (include_bytes!("../script/engine.wasm.gz"), Vec::new());
@@ -121,13 +119,6 @@ impl<'a> Script<'a> {
             )));
         }
         manifest.entry("version").or_insert(json!("0"));
-        if let Some(limits) =
-            manifest.entry("limits").or_insert(json!({})).as_object_mut().filter(|_| kind != PolicyKind::Admission)
-        {
-            for (name, limit) in PERIODIC_LIMITS {
-                limits.entry(name).or_insert(json!(limit));
-            }
-        }
         let mut manifest = Value::Object(manifest);
         if is_strict {
             widen_deletes(&mut manifest);

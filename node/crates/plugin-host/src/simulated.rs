@@ -24,7 +24,7 @@ use crate::{ClusterMember, LastBackup, PluginState};
 
 /// The most calls of one instance. The first instances serve fewer, so that state shows early.
 const USES_MAX: u32 = 256;
-/// The fuel that a plugin is taken to use in a millisecond, as in `limits::FUEL_DEFAULT`.
+/// The fuel that a plugin is taken to use in a millisecond, as in `limits::ADMISSION`.
 const FUEL_PER_MS: u64 = 2_000_000;
 /// After N times this many consecutive faults, N calls are skipped between two real ones, up to the bound.
 const SKIP_DIVISOR: u32 = 8;

@@ -163,6 +163,11 @@ fn a_plugin_decides_about_the_quota() {
             .unwrap()
             .quota(&nearly_full(), &mut crate::PluginState::default())
     };
+    // More work than an admission plugin may do by default. The counter is in memory at 32.
+    let counts = "(loop $again (i32.store (i32.const 32) (i32.add (i32.load (i32.const 32)) (i32.const 1))) \
+                  (br_if $again (i32.lt_u (i32.load (i32.const 32)) (i32.const 3000000))))";
+    assert!(decides(counts).unwrap().spent.fuel > limits::ADMISSION.fuel);
+
     let decided = decides("").unwrap().decision;
     assert_eq!((decided.alarm, decided.limits.len()), (quota::Alarm::None, 0));
     // result: ok at 64; decision: alarm at 68, limits at 72 and 76. Each limit takes 40 bytes, zeros being one on all

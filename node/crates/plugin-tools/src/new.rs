@@ -60,15 +60,6 @@ const INLINE_VALUE: &str =
 const SOME_DELETES: &str =
     "#   \"delete\"        only the deletes of a transaction that also puts a key or deletes a range\n";
 
-/// The limits in the manifest of a periodic plugin in Go or Python.
-const RUNTIME_LIMITS: &str = "
-# For a long timeline, or thousands of backups.
-[limits]
-memory_bytes = 134217728
-fuel = 2000000000
-deadline_ms = 5000
-";
-
 const QUOTA_MANIFEST: &str = r#"
 # Keys that the plugin may read, if an operator grants them.
 # kv_read = ["/limits/"]
@@ -254,11 +245,9 @@ fn sdk_of_workspace(project: &Path) -> Option<PathBuf> {
 fn files(name: &str, kind: PolicyKind, language: Language, sdk: &str) -> Vec<(&'static str, String)> {
     let template = Template::of(kind);
     let description = template.description();
-    let is_periodic = !matches!(kind, PolicyKind::Admission | PolicyKind::BackupTarget);
-    let limits = if is_periodic && language != Language::Rust { RUNTIME_LIMITS } else { "" };
     let test = language.test_command();
     let manifest =
-        format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}{limits}", template.manifest);
+        format!("name = \"{name}\"\nversion = \"0.1.0\"\ndescription = {description:?}\n{}", template.manifest);
     // Only this kind needs a directory.
     let granted = if kind == PolicyKind::BackupTarget { " --files backups=DIR" } else { "" };
     let kind = kind.as_str();

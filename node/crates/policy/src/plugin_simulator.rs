@@ -44,10 +44,8 @@ use self::store::{DISK_FREE_BYTES, StoreModel};
 /// The kinds of plugins that can be simulated.
 pub const KINDS: [PolicyKind; 3] = [PolicyKind::Compaction, PolicyKind::Quota, PolicyKind::BackupSchedule];
 
-/// The work of one run, in fuel. A plugin that only loops needs about 40 seconds for it.
-const WORK_MAX: u64 = 40_000_000_000;
-/// The work of one run for a script or a plugin with WASI, whose runtime needs more for the same decision.
-const RUNTIME_WORK_MAX: u64 = 10 * WORK_MAX;
+/// The work of one run, in fuel. It takes some minutes.
+const WORK_MAX: u64 = 400_000_000_000;
 /// The cost of one step of the clock, in fuel that takes as long.
 const STEP_FUEL: u64 = 300;
 /// The longest step when no plugin looks at the timeline or at rates.
@@ -57,8 +55,7 @@ const LEADER: MemberId = MemberId(1);
 
 /// Simulates every kind in [`KINDS`] that the plugin implements, as if it were activated at the start.
 pub fn run(plugin: &PreparedPlugin, load: &Load, duration_ms: u64) -> Report {
-    let work_max = if plugin.has_runtime() { RUNTIME_WORK_MAX } else { WORK_MAX };
-    let run = |instance_use| Simulation::new(plugin, load, duration_ms, instance_use).run(work_max);
+    let run = |instance_use| Simulation::new(plugin, load, duration_ms, instance_use).run();
     run(InstanceUse::Reused).or_else(|KeepsState| run(InstanceUse::NewForEachCall)).expect("no instance was reused")
 }
 
@@ -104,10 +101,10 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    fn run(mut self, work_max: u64) -> Result<Report, KeepsState> {
+    fn run(mut self) -> Result<Report, KeepsState> {
         let step_ms = if self.compaction.is_some() || self.quota.is_some() { MARK_INTERVAL_MS } else { STEP_MS_MAX };
         self.sample();
-        while self.cluster.now_ms < self.duration_ms && self.cluster.work <= work_max && !self.cluster.report.is_full()
+        while self.cluster.now_ms < self.duration_ms && self.cluster.work <= WORK_MAX && !self.cluster.report.is_full()
         {
             let due_ms = self.run_jobs()?;
             self.sample();

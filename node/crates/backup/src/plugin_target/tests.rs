@@ -42,7 +42,7 @@ impl FakeTarget {
         let Self { write, list } = self;
         let text = format!(
             r#"(module
-            (@custom "kuorum-manifest" "{{\"name\":\"keeps\",\"version\":\"1\"}}")
+            (@custom "kuorum-manifest" "{{\"name\":\"keeps\",\"version\":\"1\",\"limits\":{{\"fuel\":20000000}}}}")
             (import "[export]kuorum:policy/backup-target@0.1.0" "[resource-new]upload" (func $upload (param i32) (result i32)))
             (import "[export]kuorum:policy/backup-target@0.1.0" "[resource-new]download" (func $download (param i32) (result i32)))
             (memory (export "memory") 1)

@@ -14,6 +14,12 @@ kind = "backup-schedule"
 */
 export const planBackup = ({ state, members }) => ({ action: 'none', state: { sum: (state?.sum ?? 0) + members.length } });
 "#;
+const DELETES_ALL: &str = r#"/* kuorum
+name = "all"
+kind = "backup-schedule"
+*/
+export const planBackup = ({ existing }) => ({ action: 'none', delete: existing.map(({ id }) => id) });
+"#;
 const GAUGE: &str = r#"/* kuorum
 name = "gauge"
 kind = "quota"
@@ -40,6 +46,12 @@ fn the_tools_carry_a_state_and_tell_of_a_full_store() {
     assert_eq!(bench.test(&counter, &json!({}), &cases).json()["questions"][3]["state"], json!({ "sum": 2 }));
     let wrong = bench.test(&counter, &json!({}), &json!({ "backup_schedule": [{ "expect_state": null }] }));
     assert!(wrong.code == 1 && wrong.out.contains("the state null was expected"), "{wrong:?}");
+
+    // A base stays until its increments go, so a plan must be able to name all of a long chain.
+    let existing = Vec::from_iter((0..10_000).map(|number| json!({ "id": format!("b{number}"), "taken_ms": number })));
+    let cases = json!({ "backup_schedule": [{ "existing": existing }] });
+    let answer = &bench.test(&bench.save("all.js", DELETES_ALL), &json!({}), &cases).json()["questions"][0]["answer"];
+    assert!(answer.as_str().unwrap().contains(" b9999"), "the plan is cut off");
 
     let gauge = bench.save("gauge.js", GAUGE);
     assert!(answers(&bench.run(&["test", &gauge]))[2].starts_with("warn"), "a nearly full cluster is not");

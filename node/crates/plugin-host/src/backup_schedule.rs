@@ -7,8 +7,6 @@ use super::host_calls::backup_rules::ScheduleInput;
 use super::instance::{self, CallCost, CallKind, CallResult, LiveInstance, PluginFailure};
 use super::{ClusterMember, PluginState, PolicyKind, PreparedPlugin};
 
-/// Backups that a plan may delete at a time.
-const DELETE_MAX: usize = 1_024;
 /// The size limit of a plan, which may name every existing backup.
 const PLAN_BYTES_MAX: usize = 8 << 20;
 
@@ -48,7 +46,6 @@ impl PreparedPlugin {
             let guest = indices.load(&mut *store, instance)?;
             guest.call_plan_backup(store, input)
         })?;
-        plan.delete.truncate(DELETE_MAX);
         plan.reason = one_line(&plan.reason);
         store.data_mut().accept_state()?;
         Ok((plan, spent))

@@ -38,6 +38,14 @@ pub fn show(lines: Option<LineOutput>) {
     *SCHEDULE.lock() = lines.map(|lines| Schedule { lines, started: Stopwatch::start(), next_line: FIRST_LINE_AFTER });
 }
 
+/// Counts the time anew, and shows no line for `quiet`. Call it if the time so far says nothing about the next step.
+pub fn restart(quiet: Duration) {
+    if let Some(schedule) = &mut *SCHEDULE.lock() {
+        schedule.started = Stopwatch::start();
+        schedule.next_line = quiet;
+    }
+}
+
 /// The time that `remaining` takes, at the rate of `done` in `elapsed`. In whole seconds, and one at least.
 pub fn time_left(done: u64, remaining: u64, elapsed: Duration) -> Option<Duration> {
     let millis = elapsed.as_millis().saturating_mul(remaining.into()).checked_div(done.into())?;

@@ -10,15 +10,17 @@ mod units;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use kuorum_base::logging::Level;
+use kuorum_base::progress::{self, Progress};
 use kuorum_client::code_cache::CodeCacheDir;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
-use kuorum_plugin_host::{Compiler, PluginHost, PolicyKind, describe_component};
-use kuorum_policy::plugin_simulator::{self, EventKind, Report};
+use kuorum_plugin_host::{Compiler, PluginHost, PolicyKind, PreparedPlugin, describe_component};
+use kuorum_policy::plugin_simulator::{self, EventKind, Load, Report};
 use kuorum_policy_file::content::source;
 use kuorum_proto::kuorum::v1::PluginOutside;
 use serde::Serialize;
@@ -28,6 +30,13 @@ use self::log_lines::LogLines;
 use self::units::{Span, span_text};
 use super::arguments::LocalPlugin;
 use super::local_host::{init_logging, read_component};
+
+/// Progress is counted in the largest of these units, in milliseconds, of which the period has enough.
+const PROGRESS_UNITS: [(&str, u64); 3] =
+    [("simulating days", 86_400_000), ("simulating hours", 3_600_000), ("simulating minutes", 60_000)];
+const PROGRESS_STEPS_MIN: u64 = 30;
+/// An ordinary simulation ends within this time, and so prints nothing but its result into a pipe.
+const PROGRESS_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub(super) struct SimulateArgs {
@@ -87,7 +96,7 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
     let limits = args.plugin.limits.into();
     let prepared = host.prepare(&source(&manifest, component, config, PluginOutside::default(), limits));
     let prepared = prepared.map_err(|problem| anyhow!("{shown}: {problem}"))?;
-    let report = plugin_simulator::run(&prepared, &load, args.period.0);
+    let report = run_with_progress(&prepared, &load, args.period.0);
     let mut warnings = prepared.warnings();
     warnings.extend(refusals_text(&report));
     let outcome = Outcome {
@@ -126,6 +135,16 @@ pub(super) fn simulate(format: OutputFormat, args: &SimulateArgs) -> Result<Exit
         ));
     }
     Ok(exit_code(complete && failures.is_empty()))
+}
+
+/// Runs the simulation, and shows on standard error how far a long one has come.
+fn run_with_progress(plugin: &PreparedPlugin, load: &Load, duration_ms: u64) -> Report {
+    let units = PROGRESS_UNITS.into_iter().find(|(_, unit_ms)| duration_ms / unit_ms >= PROGRESS_STEPS_MIN);
+    let (step, unit_ms) = units.unwrap_or(("simulating seconds", 1_000));
+    // Compiling the plugin may have taken long.
+    progress::restart(PROGRESS_AFTER);
+    let mut progress = Progress::of_items(step, duration_ms / unit_ms);
+    plugin_simulator::run(plugin, load, duration_ms, |done_ms| progress.set(done_ms / unit_ms))
 }
 
 /// Says how many writes were refused, and when and why that began. `None` if all were accepted.

@@ -54,8 +54,10 @@ const STEP_MS_MAX: u64 = 60_000;
 const LEADER: MemberId = MemberId(1);
 
 /// Simulates every kind in [`KINDS`] that the plugin implements, as if it were activated at the start.
-pub fn run(plugin: &PreparedPlugin, load: &Load, duration_ms: u64) -> Report {
-    let run = |instance_use| Simulation::new(plugin, load, duration_ms, instance_use).run();
+///
+/// `on_progress` gets the simulated milliseconds after each step. They begin again at 0 if the run starts over.
+pub fn run(plugin: &PreparedPlugin, load: &Load, duration_ms: u64, mut on_progress: impl FnMut(u64)) -> Report {
+    let mut run = |instance_use| Simulation::new(plugin, load, duration_ms, instance_use).run(&mut on_progress);
     run(InstanceUse::Reused).or_else(|KeepsState| run(InstanceUse::NewForEachCall)).expect("no instance was reused")
 }
 
@@ -101,7 +103,7 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    fn run(mut self) -> Result<Report, KeepsState> {
+    fn run(mut self, on_progress: &mut impl FnMut(u64)) -> Result<Report, KeepsState> {
         let step_ms = if self.compaction.is_some() || self.quota.is_some() { MARK_INTERVAL_MS } else { STEP_MS_MAX };
         self.sample();
         while self.cluster.now_ms < self.duration_ms && self.cluster.work <= WORK_MAX && !self.cluster.report.is_full()
@@ -113,6 +115,7 @@ impl<'a> Simulation<'a> {
             let next_ms = next_ms.min(due_ms).min(conditions.until_ms).min(self.duration_ms).max(now_ms + 1);
             self.cluster.advance(next_ms);
             self.sample();
+            on_progress(next_ms);
         }
         let Cluster { load, now_ms, store, mut report, .. } = self.cluster;
         (report.end_ms, report.complete) = (load.start_ms + now_ms, now_ms == self.duration_ms);

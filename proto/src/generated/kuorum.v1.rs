@@ -2182,6 +2182,9 @@ pub struct PolicyForecast {
     /// A sentence for each prefix that has reached its limit.
     #[prost(string, repeated, tag = "5")]
     pub exceeded_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the history fits into the quota at the present write rate, and from older builds.
+    #[prost(message, optional, tag = "6")]
+    pub overflow: ::core::option::Option<HistoryOverflow>,
 }
 impl ::prost::Name for PolicyForecast {
     const NAME: &'static str = "PolicyForecast";
@@ -2191,6 +2194,29 @@ impl ::prost::Name for PolicyForecast {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.PolicyForecast".into()
+    }
+}
+/// When the history that a compaction policy keeps would no longer fit into the quota.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryOverflow {
+    /// All of it, as a sentence for people.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    /// The Unix time.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+    /// The measured rate at which writes add history.
+    #[prost(uint64, tag = "3")]
+    pub bytes_per_s: u64,
+}
+impl ::prost::Name for HistoryOverflow {
+    const NAME: &'static str = "HistoryOverflow";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.HistoryOverflow".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.HistoryOverflow".into()
     }
 }
 /// Consecutive failures of one member's backups. Times are Unix times by that member's clock.

@@ -11,7 +11,7 @@ use kuorum_client::connection::MemberConnection;
 use kuorum_client::output::{self, key_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    PluginKeyExample, PluginKeysTrial, PluginLoad, PluginNotice, PluginTrialPlan, PluginTrialRequest,
+    HistoryOverflow, PluginKeyExample, PluginKeysTrial, PluginLoad, PluginNotice, PluginTrialPlan, PluginTrialRequest,
     PluginTrialResponse, PluginUploadBegin, PolicyForecast,
 };
 use serde_json::{Value, json};
@@ -151,7 +151,9 @@ impl PreflightOutcome {
     pub(crate) fn drop_forecasts(&mut self, kind: PolicyKind) {
         for plan in self.plans.iter_mut().filter(|plan| plan.kind == kind.as_str()) {
             plan.before = None;
-            plan.after = None;
+            if let Some(overflow) = plan.after.take().and_then(|after| after.overflow) {
+                self.warnings.retain(|warning| !warning.ends_with(&overflow.text));
+            }
         }
     }
 
@@ -186,14 +188,16 @@ impl PreflightOutcome {
 }
 
 fn forecast_json(
-    PolicyForecast { text, compact_at_ms, compact_to, delete, exceeded_limits }: &PolicyForecast,
+    PolicyForecast { text, compact_at_ms, compact_to, delete, exceeded_limits, overflow }: &PolicyForecast,
 ) -> Value {
+    let overflow_json = |HistoryOverflow { text, at_ms, bytes_per_s }: &HistoryOverflow| json!({ "text": text, "at_ms": at_ms, "bytes_per_s": bytes_per_s });
     json!({
         "text": text,
         "compact_at_ms": compact_at_ms,
         "compact_to": compact_to,
         "delete": delete,
-        "exceeded_limits": exceeded_limits
+        "exceeded_limits": exceeded_limits,
+        "overflow": overflow.as_ref().map(overflow_json)
     })
 }
 

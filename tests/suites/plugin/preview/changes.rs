@@ -145,6 +145,27 @@ async fn the_preview_names_the_next_compaction_of_both_policies() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn the_preview_warns_of_a_retention_that_outgrows_the_quota() {
+    let code =
+        "planCompaction(input, { keep }) { return { compactTo: input.revisionAgo(keep), nextCallInMs: 10000 }; }";
+    let cluster = enforcing("compaction", code, &json!({ "keep": "1m" }), &[]).await;
+    let member = &cluster.members[0];
+    let mut random = Random::new(1);
+    for _ in 0..10 {
+        let (key, value) = ("k".into(), random.bytes(100_000).into());
+        cluster.client(0).kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+    }
+
+    let week = configure(member, &json!({ "keep": "7d" }), &["--dry-run"]);
+    let overflow = &week["first_plans"][0]["after"]["overflow"];
+    assert!(overflow["bytes_per_s"].as_u64().unwrap() > 0, "{week}");
+    assert!(week["warnings"].to_string().contains("would reach the quota of"), "{week}");
+    let minutes = configure(member, &json!({ "keep": "2m" }), &["--dry-run"]);
+    assert!(!minutes.to_string().contains("would reach"), "{minutes}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn the_preview_names_each_limit_that_is_exceeded() {
     let code = "evaluate(_, { limits }) { return { alarm: 'none', limits }; }";
     let cluster = enforcing("quota", code, &json!({ "limits": [{ "prefix": "k", "maxKeys": 50 }] }), &[]).await;

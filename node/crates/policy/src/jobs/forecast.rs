@@ -1,6 +1,10 @@
 //! Runs a policy through the coming week for a preview, with a copy of its state. Nothing is executed.
 //!
 //! The question is what becomes of the history, the backups and the keys that exist now. So the store does not grow.
+//! Only [`overflow`] lets it grow, to see whether a compaction policy fits into the quota.
+
+mod growth;
+mod overflow;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -109,7 +109,11 @@ impl Preflight {
     /// Returns the week under the tried revision. Adds what goes wrong in it to the response.
     fn forecast_tried(&self, kind: PolicyKind, ctx: Ctx, response: &mut PluginTrialResponse) -> PolicyForecast {
         let mut run = Forecast::new(&self.context, Some(&self.plugin), ctx);
-        let forecast = self.forecast(kind, &mut run);
+        let mut forecast = self.forecast(kind, &mut run);
+        if let Some(stats) = self.stats.as_ref().filter(|_| kind == PolicyKind::Compaction) {
+            forecast.overflow = Forecast::new(&self.context, Some(&self.plugin), ctx).overflow(stats);
+        }
+        response.warnings.extend(forecast.overflow.iter().map(|overflow| overflow.text.clone()));
         response.warnings.extend(forecast.exceeded_limits.iter().cloned());
         if run.forgets_increments {
             response.warnings.push(FORGETS_INCREMENTS.to_owned());

@@ -61,6 +61,10 @@ pub enum Command<'a> {
         plugin: &'a str,
         config_out: Option<&'a str>,
     },
+    PluginConfigure {
+        name: &'a str,
+        config: &'a str,
+    },
     Backup(BackupAction),
     BackupVerify {
         source: &'a str,
@@ -217,6 +221,9 @@ impl Command<'_> {
             Self::Plugin { action, name } => action.line(name),
             Self::PluginExport { plugin, config_out } => {
                 Line::of("kuorum plugin export").word(plugin).optional("config-out", config_out)
+            }
+            Self::PluginConfigure { name, config } => {
+                Line::of("kuorum plugin configure").word(name).flag("config", config)
             }
             Self::Backup(action) => action.line(),
             Self::BackupVerify { source, cluster } => {

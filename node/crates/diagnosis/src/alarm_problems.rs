@@ -81,7 +81,7 @@ fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
 fn quota_plugin_advice(remedies: &Remedies<'_>) -> String {
     let remedy = match remedies.fullest_report() {
         Some(report) if report.history_bytes > Some(report.in_use_bytes / 2) => {
-            format!("most of the store is history, so {}", remedies.compact_advice(report))
+            format!("most of the store is history, so {}", remedies.history_advice(report))
         }
         Some(_) | None => {
             format!("delete keys that {} shows, or change the plugin's thresholds", remedies.command(Command::Top))

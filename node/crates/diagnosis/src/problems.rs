@@ -307,6 +307,21 @@ mod tests {
     }
 
     #[test]
+    fn a_plugin_whose_history_fills_the_quota_is_to_get_a_shorter_retention() {
+        check(|status| {
+            status.alarms.push(ClusterAlarm { alarm: "NOSPACE".into(), member_id: 2 });
+            let report = second(status);
+            (report.db_bytes, report.in_use_bytes, report.history_bytes) = (100, 100, Some(90));
+            let advice = |status: &ClusterStatusResponse| find(status, "", &[]).remove(0).advice;
+            assert!(!advice(status).contains("retention"), "{}", advice(status));
+
+            let (name, kinds) = ("week".to_owned(), vec!["compaction".to_owned()]);
+            status.policies.push(PolicyStatus { name, kinds, mode: PluginMode::Enforce.into(), ..Default::default() });
+            assert!(advice(status).contains("`kuorum plugin configure week --config=week.json"), "{}", advice(status));
+        });
+    }
+
+    #[test]
     fn corruption_asks_to_start_members_only_if_some_are_down() {
         check(|status| {
             second(status).corruption = "corrupt values".into();

@@ -139,7 +139,7 @@ impl Remedies<'_> {
     fn describe_compaction(&self, report: &MemberReport) -> String {
         let retention = &report.auto_compaction;
 
-        if let Some(plugin) = enforced_policies(self.status).find(|policy| has_kind(policy, PolicyKind::Compaction)) {
+        if let Some(plugin) = self.compaction_plugin() {
             let mut text = format!("the plugin {} decides when the history is compacted", plugin.name);
             if !retention.is_empty() {
                 text += &format!(", but near the quota auto compaction keeps {retention}");
@@ -161,8 +161,28 @@ impl Remedies<'_> {
         format!("auto compaction keeps {retention}")
     }
 
+    /// Says how to free the space of the history. If a plugin keeps it, a compaction by hand only lasts until the store
+    /// is full again, so the plugin's retention comes first.
+    pub(crate) fn history_advice(&self, report: &MemberReport) -> String {
+        let compact = self.compact_advice(report);
+        let Some(PolicyStatus { name, .. }) = self.compaction_plugin() else { return compact };
+
+        let file = &format!("{name}.json");
+        let export = self.command(Command::PluginExport { plugin: name, config_out: Some(file) });
+        let configure = self.command(Command::PluginConfigure { name, config: file });
+        format!(
+            "give the plugin {name} a shorter retention, or the history grows back: run {export}, set the retention \
+             in {file}, and run {configure}; to free the space at once, {compact}"
+        )
+    }
+
+    /// Returns the enforced plugin that decides when the history is compacted.
+    fn compaction_plugin(&self) -> Option<&PolicyStatus> {
+        enforced_policies(self.status).find(|policy| has_kind(policy, PolicyKind::Compaction))
+    }
+
     /// Advises to compact all history and to defragment. Leaves out a compaction that would fail as already done.
-    pub(crate) fn compact_advice(&self, report: &MemberReport) -> String {
+    fn compact_advice(&self, report: &MemberReport) -> String {
         let defragment = self.defragment_command();
         if report.compacted_revision >= report.revision {
             return format!("run {defragment}");
@@ -191,7 +211,7 @@ impl Remedies<'_> {
         // An older build does not report its history. Then all data may be history.
         let history_bytes = report.history_bytes.unwrap_or(report.in_use_bytes);
         if fits(report.in_use_bytes.saturating_sub(history_bytes)) {
-            return Some(self.compact_advice(report));
+            return Some(self.history_advice(report));
         }
 
         let top = self.command(Command::Top);

@@ -64,7 +64,8 @@ fn successor<'a>(
             PluginAction::AcceptLoss => plugin(PluginAction::EndHold(Some(2))),
             PluginAction::EndHold(_) => Command::PluginExport { plugin: "guard", config_out: Some(PATH) },
         },
-        Command::PluginExport { .. } => Command::Backup(BackupAction::Now),
+        Command::PluginExport { .. } => Command::PluginConfigure { name: "guard", config: PATH },
+        Command::PluginConfigure { .. } => Command::Backup(BackupAction::Now),
         Command::Backup(action) => match action {
             BackupAction::Now => Command::Backup(BackupAction::Full),
             BackupAction::Full => Command::Backup(BackupAction::AcceptLoss),

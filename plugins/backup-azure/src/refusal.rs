@@ -1,11 +1,13 @@
 //! Interprets Azure's errors: whether a retry may help, and what the operator can do.
 
+use std::time::Duration;
+
 use kuorum_plugin_sdk::Failure;
 use kuorum_plugin_sdk::host::outbound_http::Response;
 use kuorum_plugin_xml::{element, lossy_text, unescaped};
 
 /// The delay before the next backup attempt when the server stays busy or broken.
-const RETRY_MS: u32 = 30_000;
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Characters of the server's own text in a message.
 const DETAIL_CHARS_MAX: usize = 300;
 
@@ -58,7 +60,7 @@ pub(crate) fn refusal(action: &str, response: &Response) -> Failure {
     let colon = if reasons.is_empty() { "" } else { ": " };
     let why = format!("the server refuses to {action} ({status}{space}{code}){colon}{reasons}");
     match matches!(status, 408 | 429 | 500 | 502..=599) || code == "Md5Mismatch" {
-        true => Failure::Transient((why, RETRY_MS)),
+        true => Failure::transient(why, RETRY_AFTER),
         false => Failure::Permanent(why),
     }
 }
@@ -100,5 +102,5 @@ fn advice(status: u16, code: &str) -> &'static str {
 
 /// The failure for a successful response that is unusable.
 pub(crate) fn unfit(how: &str) -> Failure {
-    Failure::Transient((format!("the server's answer {how}"), RETRY_MS))
+    Failure::transient(format!("the server's answer {how}"), RETRY_AFTER)
 }

@@ -51,7 +51,7 @@ impl<'a> Call<'a> {
                 continue;
             }
             match sent.map_err(Failure::from).and_then(&read) {
-                Err(Failure::Transient(_)) if !is_last => {}
+                Err(failure) if failure.is_transient() && !is_last => {}
                 outcome => return outcome,
             }
         }

@@ -2,13 +2,15 @@
 //!
 //! S3 may send its status before it knows the outcome. So a 200 counts only if its body is complete and is not an error.
 
+use std::time::Duration;
+
 use kuorum_plugin_sdk::{Failure, host::outbound_http::Response};
 use kuorum_plugin_xml::{element, is_error};
 
 use crate::moment::Moment;
 
 /// The delay before the next backup attempt when the server stays busy or broken.
-const RETRY_MS: u32 = 30_000;
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Error codes that are transient, whatever their HTTP status. The host refreshes expired credentials.
 const PASSING: [&str; 10] = [
     "InternalError",
@@ -108,7 +110,7 @@ impl Answer {
                 &format!("; the bucket is in the region {region}: use it in the server's URL and in the credentials");
         }
         match matches!(status, 408 | 429 | 500 | 502..=599) || PASSING.contains(&code) {
-            true => Failure::Transient((why, RETRY_MS)),
+            true => Failure::transient(why, RETRY_AFTER),
             false => Failure::Permanent(why),
         }
     }
@@ -116,11 +118,5 @@ impl Answer {
 
 /// The failure for a successful response that is unusable.
 pub(crate) fn unfit(how: &str) -> Failure {
-    Failure::Transient((format!("the server's answer {how}"), RETRY_MS))
-}
-
-/// The text of a failure of any kind.
-pub(crate) fn reason(failure: &Failure) -> &str {
-    let (Failure::Transient((text, _)) | Failure::Permanent(text) | Failure::Internal(text)) = failure;
-    text
+    Failure::transient(format!("the server's answer {how}"), RETRY_AFTER)
 }

@@ -58,7 +58,7 @@ impl Bucket {
             // Retrying does not help with a rejected certificate.
             let is_last = attempts == ATTEMPTS_MAX || timeouts == TIMEOUTS_MAX || matches!(sent, Err(HttpError::Tls));
             match sent.map_err(Failure::from).and_then(|response| read(Answer(response))) {
-                Err(Failure::Transient(_)) if !is_last => {}
+                Err(failure) if failure.is_transient() && !is_last => {}
                 outcome => return outcome,
             }
         }

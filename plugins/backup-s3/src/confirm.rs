@@ -6,7 +6,7 @@ use kuorum_plugin_sdk::{Failure, host::log};
 use kuorum_plugin_xml::element;
 
 use crate::{
-    answer::{Answer, reason, unfit},
+    answer::{Answer, unfit},
     bucket::{Bucket, Call},
     config::{ENCRYPTION_HEADER, Encryption, KMS_KEY_HEADER},
     lock::{MODE_HEADER, Retention, UNTIL_HEADER},
@@ -101,9 +101,7 @@ pub(crate) fn reported_lock(bucket: &Bucket, key: &str) -> Result<ReportedLock, 
         Ok(lock.unwrap_or_else(|| ReportedLock::Unlocked("it reports no lock".to_owned())))
     });
     match asked {
-        Err(refusal @ Failure::Permanent(_)) => {
-            Ok(ReportedLock::Unlocked(format!("it reports no lock ({})", reason(&refusal))))
-        }
+        Err(refusal @ Failure::Permanent(_)) => Ok(ReportedLock::Unlocked(format!("it reports no lock ({refusal})"))),
         outcome => outcome,
     }
 }

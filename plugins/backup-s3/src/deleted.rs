@@ -16,7 +16,6 @@ use kuorum_plugin_folders::{folder_of, is_id};
 use kuorum_plugin_sdk::{Failure, backup_target::ListedBlob, host::log};
 
 use crate::{
-    answer::reason,
     bucket::Bucket,
     name::{self, Kind},
     versions::{Versions, day_of},
@@ -55,11 +54,11 @@ pub(crate) fn list(bucket: &Bucket, listed: &[ListedBlob]) -> Result<Vec<ListedB
             }
             Ok(blobs)
         }
-        Err(failure @ Failure::Transient(_)) if !visible.is_whole() => Err(failure),
+        Err(failure) if failure.is_transient() && !visible.is_whole() => Err(failure),
         // Most keys may not list versions, and nothing points to a deletion.
         Err(Failure::Permanent(_)) if visible.is_whole() && bucket.0.lock.is_none() => Ok(Vec::new()),
         Err(failure) => {
-            log::warn("if backups were deleted, they can't be found", &[("reason", reason(&failure))]);
+            log::warn("if backups were deleted, they can't be found", &[("reason", &failure.to_string())]);
             Ok(Vec::new())
         }
     }
@@ -161,7 +160,7 @@ impl Search<'_> {
 
     fn is_locked(&self, id: &str) -> bool {
         self.versions.is_locked(&self.versions.found[id]).unwrap_or_else(|failure| {
-            log::warn("a deleted backup may still be locked", &[("id", id), ("reason", reason(&failure))]);
+            log::warn("a deleted backup may still be locked", &[("id", id), ("reason", &failure.to_string())]);
             false
         })
     }

@@ -15,7 +15,6 @@ mod versions;
 
 use std::rc::Rc;
 
-use answer::reason;
 use bucket::{Bucket, Call};
 use config::Config;
 use kuorum_plugin_sdk::{
@@ -84,7 +83,7 @@ impl Blobs for S3 {
         if matches!(kind, Kind::Full | Kind::Increment)
             && let Err(failure) = self.bucket.abort_unfinished(now)
         {
-            log::warn("unfinished uploads can't be cleaned up", &[("reason", reason(&failure))]);
+            log::warn("unfinished uploads can't be cleaned up", &[("reason", &failure.to_string())]);
         }
         let mut lock = ChainLock::plan(&self.bucket, name, now)?;
         // The host limits each call, so a long chain is extended in two: here, and when the upload is committed.

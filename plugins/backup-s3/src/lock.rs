@@ -8,6 +8,7 @@
 //! that it can go on where it stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use kuorum_plugin_sdk::{Failure, host::log};
 
@@ -32,7 +33,7 @@ const CALL_REQUESTS_MAX: usize = 8_000;
 /// The time for those requests. The host allows 300 seconds.
 const CALL_SECONDS_MAX: i64 = 200;
 /// The pause before an unfinished extension goes on.
-const RESUME_MS: u32 = 1_000;
+const RESUME_AFTER: Duration = Duration::from_secs(1);
 
 /// The lock of one object.
 #[derive(Clone, Copy)]
@@ -129,7 +130,7 @@ impl ChainLock {
             "the locks of {} earlier backups are still to be extended; the next attempt goes on, or take a full backup",
             self.pending.len()
         );
-        Err(Failure::Transient((why, RESUME_MS)))
+        Err(Failure::transient(why, RESUME_AFTER))
     }
 }
 

@@ -5,7 +5,7 @@
 use kuorum_plugin_sdk::{Failure, host::log};
 
 use crate::{
-    answer::{Answer, reason},
+    answer::Answer,
     bucket::{Bucket, version_query},
     lock::Retention,
     name::{self, PIECE_MARK},
@@ -57,7 +57,8 @@ impl Remover {
 pub(crate) fn discard(bucket: &Bucket, key: &str, version: Option<&str>) {
     let is_deleted = version.is_some_and(|version| bucket.delete(key, &version_query(version)).is_ok());
     if !is_deleted && let Err(failure) = bucket.delete(key, "") {
-        let fields = [("object", key), ("reason", reason(&failure))];
+        let reason = failure.to_string();
+        let fields = [("object", key), ("reason", &reason)];
         log::warn("a backup without its lock or encryption stays in the bucket", &fields);
     }
 }

@@ -10,7 +10,7 @@ use kuorum_plugin_sdk::{
 use kuorum_plugin_xml::{element, elements, unescaped};
 
 use crate::{
-    answer::{Answer, reason},
+    answer::Answer,
     bucket::{Bucket, Call, escaped, unless_gone, version_query},
     lock::Retention,
     name::{self, PIECE_MARK},
@@ -153,7 +153,7 @@ pub(crate) fn day_of(id: &str) -> &str {
 /// The failure for a request about versions that the server forbids.
 pub(crate) fn denied(answer: &Answer, permission: &str) -> Failure {
     let refusal = answer.refusal();
-    Failure::Permanent(format!("the versions behind delete markers need {permission}, and {}", reason(&refusal)))
+    Failure::Permanent(format!("the versions behind delete markers need {permission}, and {refusal}"))
 }
 
 fn is_day(text: &str) -> bool {

@@ -3,13 +3,14 @@
 
 use std::path::Path;
 
+use kuorum_tests::cluster::Cluster;
 use kuorum_tests::guide::{Shell, pin_dependencies};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::s3::S3;
-use kuorum_tests::subject::workspace;
+use kuorum_tests::subject::{Subject, workspace};
 use serde_json::json;
 
-use crate::plugin::FAR_DEADLINE;
+use crate::plugin::{FAR_DEADLINE, load, put};
 
 /// A shell in an empty directory, with a copy of the binary that has no source around it.
 struct Bare(Shell);
@@ -179,6 +180,14 @@ fn a_plugin_of_the_packaged_sdk_prints_to_its_log_and_fails_on_an_overflow() {
     let overflowed = overflowed.join("\n");
     assert!(status != 0 && overflowed.contains("attempt to subtract with overflow"), "{overflowed}");
     assert!(overflowed.contains("talker::space::free_bytes"), "{overflowed}");
+
+    // Without a quota, the preflight check overflows. It writes nothing to the log, so the refusal has the message.
+    let refused = kuorum_tests::block_on(async {
+        let cluster = Cluster::started(&Subject::kuorum(), 1, &["--quota-backend-bytes=-1"]).await;
+        put(&cluster, 0, "key", "value").await.unwrap();
+        load(&cluster, 0, &project.join("talker.wasm"), &FAR_DEADLINE)
+    });
+    assert!(refused.refusal().contains("attempt to subtract with overflow"), "{refused:?}");
 
     let simulated = shell.run(&format!("kuorum plugin simulate {plugin} --for 1h"));
     assert!(simulated.contains("talker logs: the store has"), "{simulated}");

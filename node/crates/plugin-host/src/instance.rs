@@ -123,6 +123,8 @@ pub(super) struct CallState {
     pub(super) backoff: RequestPacer,
     /// Why the last HTTP request got no response.
     pub(super) http_failure: Option<HttpFailure>,
+    /// The last error that a preflight check has logged, such as the message of a panic. No log has it.
+    pub(super) unlogged_error: Option<String>,
 }
 
 impl CallState {
@@ -132,6 +134,7 @@ impl CallState {
         self.requests = 0;
         self.io_time = Duration::ZERO;
         (self.backoff, self.http_failure) = (RequestPacer::default(), None);
+        self.unlogged_error = None;
         self.schedule_input = None;
         self.is_schedule = false;
         self.next_state = None;
@@ -595,7 +598,11 @@ fn trapped(store: &mut Store<HostState>, error: &wasmtime::Error) -> PluginFailu
     let cause = error.root_cause().to_string();
     let whole = format!("{error:#}");
     let backtrace = whole.strip_suffix(&cause).unwrap_or_default().trim_end().trim_end_matches(':');
-    let cause = match (store.data_mut().limiter.take_refusal(), error.downcast_ref().and_then(advice::for_trap)) {
+    let advice = match store.data_mut().call.unlogged_error.take() {
+        Some(message) => Some(format!("its last error was: {message}")),
+        None => error.downcast_ref().and_then(advice::for_trap).map(str::to_owned),
+    };
+    let cause = match (store.data_mut().limiter.take_refusal(), advice) {
         (Some(refusal), _) => format!("{refusal}: {cause}"),
         (None, Some(advice)) => format!("{cause}; {advice}"),
         (None, None) => cause,

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kuorum_base::logging::{self, Caller, Field};
+use kuorum_base::text::one_line;
 use parking_lot::Mutex;
 
 use super::bytes_of;
@@ -80,6 +81,9 @@ impl Host for HostState {
     fn write(&mut self, level: Level, message: String, fields: Vec<(String, String)>) -> wasmtime::Result<()> {
         self.count_host_call(message.len() + bytes_of(&fields))?;
         self.write_line(level, &message, &fields);
+        if self.is_preflight && matches!(level, Level::Error) {
+            self.call.unlogged_error = Some(one_line(&message));
+        }
         Ok(())
     }
 }

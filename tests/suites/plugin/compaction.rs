@@ -12,8 +12,8 @@ use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 
-use crate::plugin::load;
 use crate::plugin::simulate::ShortenedClock;
+use crate::plugin::{load, load_script, script};
 
 const KEEPS: &str = "compaction-load-aware";
 /// A native schedule that would leave next to nothing.
@@ -244,4 +244,28 @@ async fn members_are_defragmented_one_after_the_other_and_the_leader_last() {
         assert!(allocated < (VALUES * VALUE_BYTES / 2) as i64, "{allocated} bytes");
     }
     cluster.aligned().await;
+}
+
+/// Both clocks move on while a process is suspended, so that is no reason to distrust the time of day.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_suspension_during_a_call_is_not_taken_for_a_jump_of_the_clock() {
+    let (cluster, clocks) = Clocks::with_cluster(1, &[]).await;
+    let member = &cluster.members[0];
+    let code = "planCompaction({ ctx }) {
+        console.log('call begins');
+        for (let turn = 0; turn < 500_000; turn++);
+        console.log('call ends');
+        return { compactTo: ctx.revision, nextCallInMs: 1000 };
+    }";
+    load_script(&cluster, 0, &script("compaction", code), &[]).json();
+    ask(member, &["activate", "own"]).json();
+    let revision = write(&cluster, 0, 5).await;
+
+    let calls = || ["call begins", "call ends"].map(|text| member.log().matches(text).count());
+    eventually!(every = Duration::from_millis(5), matches!(calls(), [begun, ended] if begun > ended), "no call");
+    clocks.jump_by(2 * 3_600);
+    clocks.age_history().await;
+    eventually!(says(&cluster, "jumped ahead") || compacted(&cluster, 0).await == revision, "no compaction");
+    assert!(!says(&cluster, "jumped ahead"), "{}", member.log_tail());
 }

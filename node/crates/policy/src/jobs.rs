@@ -19,7 +19,7 @@ pub mod quota;
 
 use std::time::Instant;
 
-use kuorum_base::clock::now_ms;
+use kuorum_base::clock::{now_ms, unix_ms};
 use kuorum_base::size::size_text;
 use kuorum_plugin_host::Ctx;
 use kuorum_raft::consensus::RaftHandle;
@@ -27,6 +27,7 @@ use kuorum_state::admission::Admitter;
 use kuorum_state::alarm::Alarms;
 use kuorum_state::cluster::{MemberId, Members};
 use kuorum_state::policy::backup::BuiltinBackupSchedule;
+use kuorum_state::policy::clock_jump::ClockReading;
 use kuorum_state::policy::compaction::AutoCompactionMode;
 use kuorum_state::policy::plugins::PluginRegistry;
 use kuorum_store::mvcc::CurrentStore;
@@ -76,6 +77,14 @@ impl JobContext {
 
     pub fn now_ms(&self) -> u64 {
         now_ms(self.started)
+    }
+
+    /// Reads both clocks.
+    pub fn read_clocks(&self) -> ClockReading {
+        // If the process is suspended between the two, only this reading seems to be ahead. In the other order, all
+        // later readings would.
+        let monotonic_ms = self.now_ms();
+        ClockReading { monotonic_ms, clock_ms: unix_ms() }
     }
 }
 

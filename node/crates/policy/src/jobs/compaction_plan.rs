@@ -21,7 +21,7 @@ use kuorum_proto::kuorum::v1::{
     PluginReleaseHistoryRequest, PluginStanding, SpaceResponse, StoredPluginState, plugin_command,
 };
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::clock_jump::ClockJump;
+use kuorum_state::policy::clock_jump::{ClockJump, ClockReading};
 use kuorum_state::policy::held_back::{HeldBack, PlanPart};
 use kuorum_state::policy::plan::{self, ClampedCompaction, CompactionBounds, DefragOrder, ScheduleFallback};
 use kuorum_state::refusal::Refusal;
@@ -50,15 +50,14 @@ pub trait MemberRpcs: 'static {
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, fallback: ScheduleFallback) {
-    let (logged, clock) = (LogDeduplicator::default(), ClockJump::new(context.now_ms(), unix_ms()));
     let job = CompactionJob {
         context: Arc::clone(&context),
         rpcs,
         last: None,
         holders: 0,
         defragments_from_ms: 0,
-        clock,
-        logged,
+        clock: ClockJump::new(context.read_clocks()),
+        logged: LogDeduplicator::default(),
     };
     periodic_plugins::run(context, fallback, job).await;
 }
@@ -135,7 +134,7 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
         call: &PeriodicCall<PlanningStats>,
         state: &mut PluginState,
     ) -> Result<HeldPlan, PluginFailure> {
-        let PeriodicCall { active, prepared, ctx, stats } = call;
+        let PeriodicCall { active, prepared, ctx, stats, .. } = call;
         let mut input = stats.input(context, *ctx);
         if !active.is_enforced() {
             input.last = None;
@@ -155,19 +154,19 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 
     fn add_pending(&mut self, call: &PeriodicCall<PlanningStats>, answer: &HeldPlan, record: &mut StoredPluginState) {
         let mut bounds = call.stats.rails(&self.context.store.get(), &call.ctx).bounds;
-        bounds.is_clock_distrusted = self.distrusts(call.ctx.now_ms);
+        bounds.is_clock_distrusted = self.distrusts(call.began);
         if let Some(to) = bounds.pending(answer.planned.plan.compact_to.map(Revision)) {
             record.compact_to = to.0;
         }
     }
 
     async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, answer: HeldPlan, cpu_ms: u64) -> u64 {
-        let PeriodicCall { active, prepared, ctx, stats } = call;
+        let PeriodicCall { active, prepared, ctx, began, stats } = call;
         let CompactionResult { plan, spent } = &answer.planned;
         let store = self.context.store.get();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
         let mut rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
-        rails.bounds.is_clock_distrusted = self.distrusts(ctx.now_ms);
+        rails.bounds.is_clock_distrusted = self.distrusts(*began);
         rails.bounds.held_from = answer.held_from;
         let CompactionStep { clamped, round, pause_ms, held_back } = rails.step(plan, cpu_ms);
         let plans = metrics::get().plans(&active.name);
@@ -251,8 +250,9 @@ impl<R: MemberRpcs> CompactionJob<R> {
             return;
         }
         let marks = self.context.registry.timeline().marks();
-        let mut bounds = CompactionBounds::new(store.compacted(), store.revision(), &marks, unix_ms());
-        bounds.is_clock_distrusted = self.distrusts(unix_ms());
+        let now = self.context.read_clocks();
+        let mut bounds = CompactionBounds::new(store.compacted(), store.revision(), &marks, now.clock_ms);
+        bounds.is_clock_distrusted = self.distrusts(now);
         // A replaced plugin is asked only beside a call.
         bounds.held_from = history_hold::bound(&self.context, |_| None);
         if bounds.clamp(Some(to)).to == Some(to) && self.is_enforced_now(decider) {
@@ -263,10 +263,11 @@ impl<R: MemberRpcs> CompactionJob<R> {
         }
     }
 
-    /// Returns whether the wall-clock time of a call is in doubt. Warns when that begins.
-    fn distrusts(&mut self, clock_ms: u64) -> bool {
-        let (was_distrusted, (db_bytes, quota_bytes)) = (self.clock.is_distrusted(), self.context.admitter.space());
-        self.clock.observe(self.context.now_ms(), clock_ms, plan::is_near_quota(db_bytes, quota_bytes));
+    /// Returns whether the wall-clock time of a reading is in doubt. Warns when that begins.
+    fn distrusts(&mut self, reading: ClockReading) -> bool {
+        let was_distrusted = self.clock.is_distrusted();
+        let (db_bytes, quota_bytes) = self.context.admitter.space();
+        self.clock.observe(reading, plan::is_near_quota(db_bytes, quota_bytes));
         if self.clock.is_distrusted() && !was_distrusted {
             warn!("the clock has jumped ahead, so no plugin compacts for up to 12 hours; correct it if it is wrong");
         }

@@ -6,8 +6,7 @@
 //!
 //! ```text
 //!   the enforced plugin answers ----------> its answer is executed
-//!   it fails or is quarantined -----------> nothing happens, until `plan::falls_back` lets the native default take
-//! over
+//!   it fails or is quarantined -----------> nothing happens, until `plan::falls_back` lets the flags take over
 //!   it is being prepared -----------------> nothing happens for now
 //! ```
 //!
@@ -22,6 +21,7 @@ use kuorum_base::warn;
 use kuorum_plugin_host::{CallCost, Ctx, PluginFailure, PluginState, PolicyKind, PreparedPlugin, with_cpu_ms};
 use kuorum_proto::kuorum::v1::StoredPluginState;
 use kuorum_raft::consensus::handle::RaftStatus;
+use kuorum_state::policy::clock_jump::ClockReading;
 use kuorum_state::policy::plan::{self, ScheduleFallback};
 use kuorum_wal::Term;
 
@@ -78,6 +78,8 @@ pub(super) struct PeriodicCall<S> {
     pub(super) active: Arc<ActivePlugin>,
     pub(super) prepared: PreparedPlugin,
     pub(super) ctx: Ctx,
+    /// The clocks when the call began. `ctx` has the same wall-clock time.
+    pub(super) began: ClockReading,
     pub(super) stats: Arc<S>,
 }
 
@@ -199,12 +201,14 @@ impl<S: PeriodicPolicy> PluginPoller<S> {
             return;
         }
         let context = Arc::clone(&self.context);
-        let ctx = call_context(&context.store.get(), raft, context.member, &context.registry, rand::random());
+        let began = context.read_clocks();
+        let mut ctx = call_context(&context.store.get(), raft, context.member, &context.registry, rand::random());
+        ctx.now_ms = began.clock_ms;
         let stats = match stats {
             Some(stats) => stats,
             none => none.insert(Arc::new(self.policy.collect_stats().await)),
         };
-        let call = PeriodicCall { active: Arc::clone(active), prepared, ctx, stats: Arc::clone(stats) };
+        let call = PeriodicCall { active: Arc::clone(active), prepared, ctx, began, stats: Arc::clone(stats) };
 
         let stored = context.registry.stored_state(&active.name, active.revision, S::KIND.as_str());
         let mut state = self.shadow_states.remove(&key).unwrap_or_else(|| PluginState(stored.json.clone()));

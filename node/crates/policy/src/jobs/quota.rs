@@ -70,7 +70,7 @@ impl<R: MemberRpcs> PeriodicPolicy for QuotaJob<R> {
         call: &PeriodicCall<Self::Stats>,
         state: &mut PluginState,
     ) -> Result<QuotaResult, PluginFailure> {
-        let PeriodicCall { active, prepared, ctx, stats: members } = call;
+        let PeriodicCall { active, prepared, ctx, stats: members, .. } = call;
         with_input(context, prepared, *ctx, members, |input| {
             let recorded = WithState::new(input, state);
             let decided = prepared.quota(input, state);

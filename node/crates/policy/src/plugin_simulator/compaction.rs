@@ -4,7 +4,7 @@ use kuorum_plugin_host::simulated::{KeepsState, SimulatedPlugin};
 use kuorum_plugin_host::{LastBackup, LastRun, Plan, PolicyKind};
 use kuorum_proto::kuorum::v1::TimelineMark;
 use kuorum_state::cluster::MemberId;
-use kuorum_state::policy::clock_jump::ClockJump;
+use kuorum_state::policy::clock_jump::{ClockJump, ClockReading};
 use kuorum_state::policy::plan::{self, CompactionBounds, HistoryKeeper};
 use kuorum_state::policy::timeline::{MarkScheduler, Timeline};
 use kuorum_store::mvcc::revision::Revision;
@@ -123,10 +123,10 @@ impl<'a> CompactionJob<'a> {
     }
 
     fn bounds(&mut self, cluster: &Cluster<'_>, marks: &[TimelineMark]) -> CompactionBounds {
-        let (now_ms, clock_ms) = (cluster.now_ms, cluster.clock_ms());
-        let clock = self.clock.get_or_insert_with(|| ClockJump::new(now_ms, clock_ms));
-        clock.observe(now_ms, clock_ms, plan::is_near_quota(cluster.store.db_bytes(0), cluster.load.quota_bytes));
-        let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, clock_ms);
+        let now = ClockReading { monotonic_ms: cluster.now_ms, clock_ms: cluster.clock_ms() };
+        let clock = self.clock.get_or_insert_with(|| ClockJump::new(now));
+        clock.observe(now, plan::is_near_quota(cluster.store.db_bytes(0), cluster.load.quota_bytes));
+        let bounds = CompactionBounds::new(cluster.store.compacted, cluster.store.revision(), marks, now.clock_ms);
         CompactionBounds { is_clock_distrusted: clock.is_distrusted(), ..bounds }
     }
 

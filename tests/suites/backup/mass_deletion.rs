@@ -80,9 +80,16 @@ async fn a_mass_deletion_waits_for_a_day_across_a_restart_and_stops_when_its_cau
     cluster.start().await;
     eventually!(every = POLL, warns(&cluster.members[0]), "timeout until the warning returns");
     assert!(due_ms(&cluster).unwrap() < first_due_ms + HOUR_S * 1_000, "the day has begun anew");
+
+    // In a long downtime, the mistake could have been corrected and repeated.
+    cluster.members[0].kill();
+    clock.jump_by(2 * HOUR_S);
+    cluster.start().await;
+    eventually!(every = POLL, warns(&cluster.members[0]), "timeout until the warning returns again");
+    assert!(due_ms(&cluster).unwrap() > first_due_ms + 21 * HOUR_S * 1_000, "the earlier day has continued");
     assert_eq!(full_count(dir.path()), 5);
 
-    clock.jump_by(5 * HOUR_S);
+    clock.jump_by(25 * HOUR_S);
     eventually!(every = POLL, full_count(dir.path()) == 1, "timeout until the deletion");
     eventually!(every = POLL, !warns(&cluster.members[0]), "timeout until the last warning ends");
 }

@@ -105,7 +105,7 @@ impl BackupRunner {
             gap_watch: GapWatch::default(),
             keys: ChainKeys::new(&deps.settings.recipients),
             retention: Retention::default(),
-            holding: Holding::open(dir),
+            holding: Holding::open(dir, deps.unix_ms()),
             interim: Interim::default(),
             leaving: Leaving::default(),
             deps,

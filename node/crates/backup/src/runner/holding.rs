@@ -1,15 +1,16 @@
 //! Holds back the deletions that the catalog or the [hold](kuorum_state::policy::deletion_hold) does not allow yet, and
 //! reports them.
 //!
-//! The hold is kept in a file. Without that file, the day begins anew, so a failure to read or write it deletes nothing
-//! early.
+//! The hold is kept in a file. A restart begins the day anew if that file is missing, unreadable, or more than an hour
+//! old, as it is after a long downtime or when saves have failed.
 
 use std::io;
 
 use kuorum_base::clock::date;
 use kuorum_base::{error, info, warn};
 use kuorum_state::policy::backup::deletable;
-use kuorum_state::policy::deletion_hold::{DeletionHold, MassDeletion, Request};
+use kuorum_state::policy::deletion_hold::{DeletionHold, MassDeletion, Request, SavedHold};
+use serde::{Deserialize, Serialize};
 
 use super::BackupRunner;
 use crate::catalog::{self, Deletions, Rule};
@@ -17,6 +18,13 @@ use crate::local_files::LocalPath;
 use crate::status::HeldDeletion;
 
 const FILE_NAME: &str = "held";
+
+/// The content of the file.
+#[derive(Serialize, Deserialize)]
+struct HoldFile {
+    saved_unix_ms: u64,
+    hold: SavedHold,
+}
 
 pub(super) struct Holding {
     pub(super) hold: DeletionHold,
@@ -28,10 +36,11 @@ pub(super) struct Holding {
 
 impl Holding {
     /// Loads the hold from `dir`.
-    pub(super) fn open(dir: &LocalPath) -> Self {
+    pub(super) fn open(dir: &LocalPath, unix_ms: u64) -> Self {
         let path = dir.join(FILE_NAME);
         let hold = match path.read().and_then(|content| Ok(serde_json::from_slice(&content)?)) {
-            Ok(saved) => DeletionHold::resume(saved),
+            // If the clock was set back, the age is unknown, and so it counts as long.
+            Ok(HoldFile { saved_unix_ms, hold }) => DeletionHold::resume(hold, unix_ms.abs_diff(saved_unix_ms)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => DeletionHold::default(),
             Err(error) => {
                 error!(
@@ -45,9 +54,10 @@ impl Holding {
         Self { hold, path, count: 0, mass: None }
     }
 
-    fn save(&mut self) {
+    fn save(&mut self, unix_ms: u64) {
         let Some(saved) = self.hold.take_unsaved() else { return };
-        let content = serde_json::to_vec(saved).expect("the keys of its map are strings");
+        let file = HoldFile { saved_unix_ms: unix_ms, hold: saved.clone() };
+        let content = serde_json::to_vec(&file).expect("the keys of its map are strings");
         if let Err(error) = self.path.replace(&content) {
             error!("the record of held backups can't be saved", error = error.to_string());
         }
@@ -75,7 +85,7 @@ impl BackupRunner {
         let is_clock_distrusted = matches!(rule, Rule::Plugin(_)) && self.clocks.retention.is_distrusted();
         let request = Request { backups, ids: &to_review, schedule: rule.schedule_id(), is_clock_distrusted };
         let verdict = self.holding.hold.review(now_ms, request);
-        self.holding.save();
+        self.holding.save(self.deps.unix_ms());
 
         due.extend(verdict.allowed);
         let allowed = deletable(backups, &due);

@@ -8,7 +8,8 @@
 //!
 //! [`mass`] tells a mass deletion from routine pruning, whatever has caused it. Each member reviews its own plans, and
 //! so does the simulator. The day is measured in the time that the member has been running, since a member that is down
-//! warns nobody, and the wall clock may be wrong. Nothing here does I/O.
+//! warns nobody, and the wall clock may be wrong. A member that has seen no plan for over an hour begins the day anew,
+//! because the mistake may have been corrected and repeated meanwhile. Nothing here does I/O.
 
 mod mass;
 #[cfg(test)]
@@ -25,7 +26,9 @@ const HOUR_MS: u64 = 3_600_000;
 /// How long a deletion waits.
 pub const HOLD_MS: u64 = 24 * HOUR_MS;
 /// The waiting time that a restart may lose.
-const SAVE_INTERVAL_MS: u64 = HOUR_MS;
+const SAVE_INTERVAL_MS: u64 = HOUR_MS / 6;
+/// The longest time without a plan after which a day continues. It covers a reboot or an upgrade.
+const ABSENCE_MS_MAX: u64 = HOUR_MS;
 
 /// Identifies the flags as a schedule.
 pub const FLAGS: u64 = 0;
@@ -92,7 +95,9 @@ pub struct DeletionHold {
     /// False until the schedule of the earlier plans is known.
     knows_schedule: bool,
     /// The monotonic time of the last review.
-    reviewed_ms: Option<u64>,
+    reviewed_ms: u64,
+    /// Present while the member sees no plan. Holds the part of that time that lies before this process.
+    absence_ms: Option<u64>,
     /// The cuts that are allowed, and are not carried out yet.
     allowed: BTreeMap<String, Allowance>,
     recent: RecentCuts,
@@ -107,18 +112,16 @@ enum Allowance {
 }
 
 impl DeletionHold {
-    /// Resumes from what an earlier process has saved.
-    pub fn resume(saved: SavedHold) -> Self {
-        Self { state: saved.clone(), saved, knows_schedule: true, ..Self::default() }
+    /// Resumes from what an earlier process has saved, `age_ms` ago.
+    pub fn resume(saved: SavedHold, age_ms: u64) -> Self {
+        Self { state: saved.clone(), saved, knows_schedule: true, absence_ms: Some(age_ms), ..Self::default() }
     }
 
     /// Decides which of the requested backups may be deleted now. `now_ms` is the monotonic time.
     ///
     /// Call it for each plan, since a plan without a deletion stops that deletion.
     pub fn review(&mut self, now_ms: u64, request: Request<'_>) -> Verdict {
-        let passed_ms = self.reviewed_ms.map_or(0, |reviewed_ms| now_ms.saturating_sub(reviewed_ms));
-        self.reviewed_ms = Some(now_ms);
-        self.state.running_ms = self.state.running_ms.saturating_add(passed_ms);
+        self.advance(now_ms);
 
         let is_new_schedule = !self.knows_schedule || self.state.schedule != request.schedule;
         if is_new_schedule {
@@ -156,7 +159,7 @@ impl DeletionHold {
     /// Stops the clock until the next review. Call it while there is no plan to review, as when the plugin fails: the
     /// schedule has neither confirmed its deletions then, nor given them up.
     pub fn pause(&mut self) {
-        self.reviewed_ms = None;
+        self.absence_ms.get_or_insert(0);
     }
 
     /// Returns the state if it is to be saved now, and counts it as saved.
@@ -169,6 +172,21 @@ impl DeletionHold {
         }
         self.saved.clone_from(&self.state);
         Some(&self.saved)
+    }
+
+    /// Counts the time since the last review, unless the member has seen no plan in it.
+    fn advance(&mut self, now_ms: u64) {
+        let passed_ms = now_ms.saturating_sub(self.reviewed_ms);
+        self.reviewed_ms = now_ms;
+        match self.absence_ms.take() {
+            None => self.state.running_ms = self.state.running_ms.saturating_add(passed_ms),
+            Some(earlier_ms) if earlier_ms.saturating_add(passed_ms) > ABSENCE_MS_MAX => {
+                for wait in self.state.waits.values_mut() {
+                    wait.since_ms = self.state.running_ms;
+                }
+            }
+            Some(_) => {}
+        }
     }
 
     /// Allows the waiting cuts for which `is_due` holds.

@@ -13,6 +13,9 @@ struct Site {
     schedule: u64,
     is_clock_distrusted: bool,
     saved: SavedHold,
+    /// The monotonic time of the last save.
+    saved_ms: u64,
+    is_disk_full: bool,
 }
 
 fn id_of(hour: u64) -> String {
@@ -57,8 +60,9 @@ impl Site {
         let request = Request { backups: &self.backups, ids: &ids, schedule, is_clock_distrusted };
         let verdict = self.hold.review(self.now_ms, request);
         self.backups.retain(|backup| !verdict.allowed.contains(&backup.id));
-        if let Some(saved) = self.hold.take_unsaved() {
+        if let Some(saved) = self.hold.take_unsaved().filter(|_| !self.is_disk_full) {
             self.saved = saved.clone();
+            self.saved_ms = self.now_ms;
         }
         verdict
     }
@@ -69,10 +73,11 @@ impl Site {
         self.ask(hours).allowed.len()
     }
 
-    fn restart(&mut self) {
+    fn restart(&mut self, down_ms: u64) {
         let text = serde_json::to_string(&self.saved).unwrap();
-        self.hold = DeletionHold::resume(serde_json::from_str(&text).unwrap());
+        self.hold = DeletionHold::resume(serde_json::from_str(&text).unwrap(), self.now_ms - self.saved_ms + down_ms);
         self.now_ms = 0;
+        self.saved_ms = 0;
     }
 }
 
@@ -197,9 +202,11 @@ fn the_time_without_a_plan_does_not_count() {
     let (mut site, old) = (Site::with(&days(0..7)), days(0..6));
     site.ask(&old);
     site.deletes_after(HOUR_MS, &old);
-    site.hold.pause();
-    site.now_ms += 2 * DAY_MS;
-    assert_eq!(site.ask(&old).mass.map(|mass| mass.left_ms), Some(23 * HOUR_MS));
+    for (pause_ms, left_ms) in [(HOUR_MS, 23 * HOUR_MS), (2 * DAY_MS, DAY_MS)] {
+        site.hold.pause();
+        site.now_ms += pause_ms;
+        assert_eq!(site.ask(&old).mass.map(|mass| mass.left_ms), Some(left_ms));
+    }
 }
 
 #[test]
@@ -244,9 +251,34 @@ fn a_restart_continues_the_day() {
     let (mut site, old) = (Site::with(&days(0..7)), days(0..6));
     site.ask(&old);
     site.deletes_after(20 * HOUR_MS, &old);
-    site.restart();
+    site.restart(HOUR_MS / 2);
     assert_eq!(site.ask(&old).mass.map(|mass| mass.left_ms), Some(4 * HOUR_MS));
     assert_eq!(site.deletes_after(4 * HOUR_MS, &old), 6);
+}
+
+#[test]
+fn a_mistake_that_a_member_may_have_missed_the_end_of_gets_a_whole_day() {
+    let absences: [fn(&mut Site); 3] = [
+        |site| site.restart(2 * HOUR_MS),
+        // The member starts at once, but finds no quorum.
+        |site| {
+            site.restart(0);
+            site.now_ms += 2 * HOUR_MS;
+        },
+        // The member sees the correction, but can't save it.
+        |site| {
+            site.is_disk_full = true;
+            site.deletes_after(2 * HOUR_MS, &[]);
+            site.restart(0);
+        },
+    ];
+    for absence in absences {
+        let (mut site, old) = (Site::with(&days(0..7)), days(0..6));
+        site.ask(&old);
+        site.deletes_after(23 * HOUR_MS, &old);
+        absence(&mut site);
+        assert_eq!([0, DAY_MS - 1, 1].map(|passed_ms| site.deletes_after(passed_ms, &old)), [0, 0, 6]);
+    }
 }
 
 /// A daily schedule keeps a number of backups that changes at random, on a member that restarts.
@@ -269,7 +301,7 @@ fn no_history_of_mistakes_deletes_three_days_without_a_days_warning() {
                 site.schedule += random.random_range(0..2);
             }
             if random.random_ratio(1, 100) {
-                site.restart();
+                site.restart(random.random_range(0..2) * DAY_MS);
                 changed_hour = hour;
             }
 

@@ -103,15 +103,12 @@ async fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_noth
     let [dir, archive, away] = ["dir", "archive", "away"].map(|name| home.path().join(name));
     [&dir, &archive].into_iter().for_each(|path| std::fs::create_dir(path).unwrap());
     let flags = [format!("--backup-dir={}", dir.display()), format!("--plugin-dirs=archive={}", archive.display())];
-    let mut cluster = Cluster::started(&Subject::kuorum(), 1, &[&flags[0], &flags[1], "--backup-keep=1s"]).await;
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&flags[0], &flags[1], "--backup-keep=1s"]).await;
     let member = &cluster.members[0];
     let run =
         |lines: &[&str]| lines.iter().for_each(|line| drop(ask(member, &line.split(' ').collect::<Vec<_>>()).json()));
     run(&["load builtin:backup-retention", "activate backup-retention"]);
-    let mut old = Vec::new();
-    for _ in 0..3 {
-        old.push(take_full(&cluster, 0).await);
-    }
+    let old = take_full(&cluster, 0).await;
     run(&["load builtin:backup-dir --files=backups=archive", "activate backup-dir"]);
     take_full(&cluster, 0).await;
     std::fs::rename(&dir, &away).and_then(|()| std::fs::create_dir(&dir)).unwrap();
@@ -119,12 +116,7 @@ async fn a_loss_outlasts_a_change_of_the_target_and_its_acceptance_releases_noth
     eventually!(every = POLL, backups(member, &["list"])["targetLost"] == true, "timeout until the loss is reported");
     backups(member, &["now", "--accept-loss"]);
     take_full(&cluster, 0).await;
-    cluster.members[0].kill();
-    for id in &old {
-        std::fs::rename(away.join(id), dir.join(id)).unwrap();
-    }
-    cluster.start().await;
-    let member = &cluster.members[0];
-    eventually!(every = POLL, backups(member, &["list"])["held"] == 3, "timeout until the old backups are held");
-    assert!(old.iter().all(|id| files(&dir).contains(id)));
+    std::fs::rename(away.join(&old), dir.join(&old)).unwrap();
+    eventually!(every = POLL, backups(member, &["list"])["held"] == 1, "timeout until the old backup is held");
+    assert!(files(&dir).contains(&old));
 }

@@ -125,6 +125,21 @@ async fn the_commands_follow_the_line_until_the_parent_is_deleted() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_restore_takes_the_first_and_the_last_time_of_a_listed_history() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    write(&member, ["newest"]).await;
+    member.kill();
+
+    let listed = kuorum(&["backup", "list", target.dir.to_str().unwrap()]).stderr;
+    let (_, span) = listed.split_once(&format!("members {}; ", member.name)).unwrap();
+    let (first, last) = span.split_once(',').unwrap().0.split_once(" to ").unwrap();
+    assert_eq!(target.value(&["--restore-time", last]).await, "newest");
+    done(target.restore(&member, &["--restore-time", first]));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_member_does_not_take_a_rehearsal_for_its_own_cluster() {
     let target = Target::new();
     let mut member = target.member().await;

@@ -309,7 +309,7 @@ fn show(report: &CopyReport, format: BackupFormat) {
     if let Some(NewestCopy { revision, taken_ms }) = newest {
         output::line(&format!(
             "The destination can be restored up to revision {revision}, from {}.",
-            date::text(*taken_ms)
+            date::exact(*taken_ms)
         ));
     }
 }
@@ -317,7 +317,7 @@ fn show(report: &CopyReport, format: BackupFormat) {
 /// Describes a backup by the revision and the time in its id.
 fn describe_backup(id: &str) -> String {
     match BackupId::parse(id) {
-        Some(backup) => format!("the backup of revision {}, from {}", backup.revision.0, date::text(backup.taken_ms)),
+        Some(backup) => format!("the backup of revision {}, from {}", backup.revision.0, date::exact(backup.taken_ms)),
         None => id.to_owned(),
     }
 }

@@ -199,7 +199,9 @@ pub fn describe_cluster(cluster: &BackupCluster) -> String {
         Some(BackupParent { id, revision, history: 0 }) => format!("; came from cluster {id:x} at revision {revision}"),
         Some(BackupParent { history, revision, .. }) => format!("; came from {history:x} at revision {revision}"),
     };
-    format!("{members}; {} to {}, up to revision {last_revision}{parent}", date::text(*first_ms), date::text(*last_ms))
+    // A restore takes these times. Rounded down, the first would lie before every backup.
+    let [first, last] = [*first_ms, *last_ms].map(date::exact);
+    format!("{members}; {first} to {last}, up to revision {last_revision}{parent}")
 }
 
 #[cfg(test)]

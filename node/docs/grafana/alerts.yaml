@@ -483,7 +483,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An enforced plugin does not work on {{ $labels.instance }}: kuorum status names it"
+          summary: "An enforced plugin or the credentials file does not work on {{ $labels.instance }}: kuorum status names it"
           runbook_url: node/docs/troubleshooting.md#plugin
       - alert: KuorumPolicyNotInForce
         expr: kuorum_problem{code="plugin"} > 2

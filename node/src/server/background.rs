@@ -85,7 +85,8 @@ fn start_scheduler(
             client_compactions::run(Arc::clone(&context), Arc::clone(&node)),
             compaction_plan::run(Arc::clone(&context), Arc::clone(&node), fallback),
             quota::run(Arc::clone(&context), Arc::clone(&node)),
-            notices::run(Arc::clone(&context), Arc::clone(&node), external, cluster_id),
+            notices::run(Arc::clone(&context), Arc::clone(&node), external.clone(), cluster_id),
+            super::monitoring::check_credentials(&node, external),
             super::monitoring::probe_peers(&node),
             comparison::run(Arc::clone(&node.own.lifecycle), credentials, intervals),
         );

@@ -1,5 +1,5 @@
-//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, and a probe of silent
-//! peers.
+//! The parts of `kuorum status` that need this machine: the file of events, the member's flags, a probe of silent
+//! peers, and a check of the credentials file.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -17,9 +17,11 @@ use kuorum_base::error_text::OlderWaitReason;
 use kuorum_base::warn;
 use kuorum_client::units::time_text;
 use kuorum_config::{AutoCompaction, Config, Url};
+use kuorum_external::ExternalConfig;
 use kuorum_lifecycle::advice;
 use kuorum_lifecycle::peers::http::send_request;
 use kuorum_member::member_state::{self, MemberState, Phase};
+use kuorum_policy::jobs::blocking;
 use kuorum_proto::kuorum::v1::{ClusterEvent, ClusterEvents};
 use kuorum_state::cluster::Member;
 use prost::Message as _;
@@ -31,6 +33,7 @@ const SAVE_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const CREDENTIALS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The kind of the events that record a start or a stop of this member.
 const RESTART_KIND: &str = "restart";
@@ -60,6 +63,15 @@ fn parse_older_build_phase(answer: &[u8]) -> Phase {
     match OlderWaitReason::classify(answer) {
         OlderWaitReason::CorruptData => Phase::Corrupt,
         OlderWaitReason::Other => Phase::NoData,
+    }
+}
+
+/// Keeps reporting whether the credentials file is valid. A plugin may not need it for days, but the next start does.
+pub(super) async fn check_credentials(node: &Node, external: ExternalConfig) {
+    while external.has_credentials_file() {
+        tokio::time::sleep(CREDENTIALS_INTERVAL).await;
+        let external = external.clone();
+        node.monitor.set_credentials_refusal(blocking(move || external.credentials_refusal()).await);
     }
 }
 

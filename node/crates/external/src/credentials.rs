@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the
-//! new content is invalid, that is logged, and the previous credentials stay in use.
+//! new content is invalid, or the file is gone, that is reported, and the previous credentials stay in use.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -29,7 +29,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kuorum_base::error_text::{ExpectedType, ParseFailure};
 use kuorum_base::{files, warn};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use serde::Deserialize;
 
@@ -80,8 +80,8 @@ struct SharedFile {
 
 struct LoadedFile {
     version: FileVersion,
-    /// The last version that failed to load, so that it is logged only once.
-    refused: Option<FileVersion>,
+    /// Why the file as it is now can't be loaded.
+    refusal: Option<String>,
     entries: BTreeMap<String, Arc<Credential>>,
 }
 
@@ -177,27 +177,34 @@ impl CredentialsFile {
 
     /// Returns an entry, after reloading the file if it has changed.
     pub(crate) fn get(&self, name: &str) -> Result<Arc<Credential>, ConfigError> {
+        let entry = self.reload().entries.get(name).cloned();
+        entry.ok_or_else(|| ConfigError::Invalid(format!("{} has no entry {name:?}", self.0.path.display())))
+    }
+
+    /// Reloads the file if it has changed. Returns why its present content is not in use.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.reload().refusal.clone()
+    }
+
+    fn reload(&self) -> MutexGuard<'_, LoadedFile> {
         let SharedFile { path, read: loaded } = &*self.0;
         let mut loaded = loaded.lock();
-        let version = fs::metadata(path).ok().map(|metadata| FileVersion::of(&metadata));
-        if let Some(version) = version.filter(|version| *version != loaded.version) {
-            match read(path) {
-                Ok(read) => *loaded = read,
-                Err(error) if loaded.refused.as_ref() != Some(&version) => {
-                    warn!(
-                        "plugin credentials are not reloaded; the previous ones stay in use",
-                        error = error.to_string()
-                    );
-                    loaded.refused = Some(version);
+        if fs::metadata(path).is_ok_and(|metadata| FileVersion::of(&metadata) == loaded.version) {
+            loaded.refusal = None;
+            return loaded;
+        }
+
+        match read(path) {
+            Ok(read) => *loaded = read,
+            Err(error) => {
+                let error = error.to_string();
+                if loaded.refusal.as_ref() != Some(&error) {
+                    warn!("plugin credentials are not reloaded; the previous ones stay in use", error = error.as_str());
                 }
-                Err(_) => {}
+                loaded.refusal = Some(error);
             }
         }
         loaded
-            .entries
-            .get(name)
-            .cloned()
-            .ok_or_else(|| ConfigError::Invalid(format!("{} has no entry {name:?}", path.display())))
     }
 }
 
@@ -245,7 +252,7 @@ fn read_entries(path: &Path) -> Result<LoadedFile, ConfigError> {
         warn!("every user of this machine can read the credentials of plugins", path = path.display().to_string());
     }
     let entries = entries.into_iter().map(|(name, entry)| (name, Arc::new(entry))).collect();
-    Ok(LoadedFile { version: FileVersion::of(&metadata), refused: None, entries })
+    Ok(LoadedFile { version: FileVersion::of(&metadata), refusal: None, entries })
 }
 
 /// Describes a parse error. The parser's own message may quote a secret value, so that part is left out.
@@ -416,6 +423,12 @@ mod tests {
         assert_eq!(token(), "three");
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"fo", 0o600);
         assert_eq!(token(), "three");
+        assert!(credentials.refusal().unwrap().contains("line 3"));
+        fs::remove_file(&path).unwrap();
+        assert_eq!(token(), "three");
+        assert!(credentials.refusal().unwrap().contains("No such file"));
+        write(&path, "[a]\nserver = \"https://a\"\nbearer = \"four\"\n", 0o600);
+        assert_eq!((credentials.refusal(), token()), (None, "four".to_owned()));
         assert!(credentials.get("b").err().unwrap().to_string().ends_with("has no entry \"b\""));
         let base_url = |url: &str| BaseUrl::parse(url).unwrap();
         credentials.get("a").unwrap().check(&base_url("https://a/bucket")).unwrap();

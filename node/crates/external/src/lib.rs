@@ -102,6 +102,16 @@ impl ExternalConfig {
         Ok(Self { credentials: credentials.map(CredentialsFile::open).transpose()?, directories, ..Self::default() })
     }
 
+    /// Returns whether there is a credentials file.
+    pub fn has_credentials_file(&self) -> bool {
+        self.credentials.is_some()
+    }
+
+    /// Reloads the credentials file if it has changed. Returns why its present content is not in use.
+    pub fn credentials_refusal(&self) -> Option<String> {
+        self.credentials.as_ref()?.refusal()
+    }
+
     /// Returns a configuration with this credentials file, and other directories.
     #[must_use]
     pub fn with_directories(&self, directories: BTreeMap<String, PathBuf>) -> Self {

@@ -13,6 +13,7 @@ use kuorum_tests::s3::write_private;
 use kuorum_tests::subject::{Subject, workspace};
 use kuorum_tests::{eventually, files, kv};
 
+use crate::plugin::POLL;
 use crate::plugin::languages::built;
 
 /// The beginning of each key. No encoding changes it.
@@ -71,8 +72,12 @@ async fn no_key_leaks_through_a_load_a_rotation_a_rollback_and_a_restore() {
     member.client().put("second", SAVED).await.unwrap();
     let refused = terminal.run(&["backup", "now", &endpoints]);
     assert!(refused.code == 1 && refused.err.contains("401 Unauthorized"), "{refused:?}");
-    terminal.run(&["status", &endpoints]);
+    // The operator forgets the quotes around the new key.
+    write_private(credentials.as_ref(), &format!("[swift]\nbearer = {PLANTED}\n"));
+    let names_file = |terminal: &mut Terminal| terminal.run(&["status", &endpoints]).out.contains("toml: line 2");
+    eventually!(every = POLL, names_file(&mut terminal), "status does not name the invalid file");
     swift.write_credentials(credentials.as_ref());
+    eventually!(every = POLL, !names_file(&mut terminal), "status still names the corrected file");
     // The command may first get the outcome of an attempt with the old key.
     eventually!(terminal.run(&["backup", "now", &endpoints]).code == 0, "{}", member.log_tail());
 

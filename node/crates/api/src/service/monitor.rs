@@ -388,6 +388,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         skips_fsync: Some(node.monitor.skips_fsync),
         fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
         certificates: certificates(node),
+        credentials_refusal: node.monitor.credentials_refusal.lock().clone(),
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
         backups: backups?,

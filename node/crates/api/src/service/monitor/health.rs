@@ -22,6 +22,8 @@ pub struct Monitor {
     pub(super) rebuild_flags: Vec<String>,
     pub(super) skips_fsync: bool,
     pub leader_priority: LeaderPriority,
+    // A lock, since a background job writes it and any I/O worker may report it.
+    pub(super) credentials_refusal: Mutex<String>,
     // A lock, since any I/O worker may assess.
     memory: Mutex<Memory>,
 }
@@ -71,6 +73,7 @@ impl Monitor {
             rebuild_flags,
             skips_fsync: false,
             leader_priority: LeaderPriority::default(),
+            credentials_refusal: Mutex::default(),
             memory,
         }
     }
@@ -82,6 +85,11 @@ impl Monitor {
 
     pub fn with_leader_priority(self, leader_priority: LeaderPriority) -> Self {
         Self { leader_priority, ..self }
+    }
+
+    /// Records why the credentials file can't be reloaded, or that it can.
+    pub fn set_credentials_refusal(&self, refusal: Option<String>) {
+        *self.credentials_refusal.lock() = refusal.unwrap_or_default();
     }
 
     /// The time since this member first assessed the other one.

@@ -37,6 +37,10 @@ fn warns(member: &Member) -> bool {
     status["problems"].as_array().unwrap().iter().any(|problem| problem["code"] == "backup-deletion")
 }
 
+fn due_ms(cluster: &Cluster) -> Option<u64> {
+    backups(&cluster.members[0], &["list"])["massDeletionMs"].as_u64()
+}
+
 async fn delete_key(cluster: &Cluster) {
     let request = pb::DeleteRangeRequest { key: "/keep".into(), ..pb::DeleteRangeRequest::default() };
     cluster.client(0).kv.delete_range(request).await.unwrap();
@@ -70,7 +74,6 @@ async fn a_mass_deletion_waits_for_a_day_across_a_restart_and_stops_when_its_cau
     clock.jump_by(25 * HOUR_S);
     delete_key(&cluster).await;
     eventually!(every = POLL, warns(&cluster.members[0]), "timeout until the second warning");
-    let due_ms = |cluster: &Cluster| backups(&cluster.members[0], &["list"])["massDeletionMs"].as_u64();
     let first_due_ms = due_ms(&cluster).unwrap();
     let record = || std::fs::read(cluster.members[0].data_dir().join("member/backup/held")).unwrap();
     let before = record();
@@ -92,6 +95,37 @@ async fn a_mass_deletion_waits_for_a_day_across_a_restart_and_stops_when_its_cau
     clock.jump_by(25 * HOUR_S);
     eventually!(every = POLL, full_count(dir.path()) == 1, "timeout until the deletion");
     eventually!(every = POLL, !warns(&cluster.members[0]), "timeout until the last warning ends");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_day_of_a_mass_deletion_does_not_pass_without_a_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new(&Subject::kuorum(), 2, &[&format!("--backup-dir={}", dir.path().display())]);
+    let clocks = Vec::from_iter(cluster.members.iter_mut().map(ShortenedClock::from_now));
+    cluster.start().await;
+    put(&cluster, 0, "/keep", "9").await.unwrap();
+    load_script(&cluster, 0, COUNTED, &["--kv-read=/keep"]).json();
+    ask(&cluster.members[0], &["activate", "counted"]).json();
+    for _ in 0..4 {
+        take_full(&cluster, 0).await;
+    }
+    delete_key(&cluster).await;
+    eventually!(every = POLL, due_ms(&cluster).is_some(), "timeout until the deletion is held");
+    let (first_due_ms, count) = (due_ms(&cluster).unwrap(), full_count(dir.path()));
+
+    cluster.members[1].kill();
+    eventually!(every = POLL, cluster.client(0).status().await.leader == 0, "timeout until the leader is lost");
+    for clock in &clocks {
+        clock.jump_by(25 * HOUR_S);
+    }
+    let is_put_off = || due_ms(&cluster).is_some_and(|due_ms| due_ms > first_due_ms + 24 * HOUR_S * 1_000);
+    eventually!(every = POLL, is_put_off(), "the deletion is not put off: {}", cluster.members[0].log_tail());
+
+    cluster.members[1].start_ready().await;
+    take_full(&cluster, 0).await;
+    eventually!(every = POLL, warns(&cluster.members[0]), "timeout until the warning with a quorum");
+    assert!(full_count(dir.path()) > count);
 }
 
 #[test]

@@ -70,10 +70,10 @@ impl BackupRunner {
     pub(super) fn allowed_deletions(&mut self, rule: Option<Rule>, requested: &[String]) -> Vec<String> {
         let is_catalog_current = rule == self.record.rule && rule == self.schedule.rule() && self.record.failures == 0;
         let has_plan = is_catalog_current && self.schedule.failing_plugin().is_none();
-        let Some(rule) = rule.filter(|_| has_plan) else {
-            // What was asked for stays held, and its deletion is put off.
-            self.holding.hold.pause();
-            self.publish_held();
+        // Without a leader, no operator can correct the schedule, and this member would not see a correction.
+        let has_leader = self.deps.env.raft().leader.is_some();
+        let Some(rule) = rule.filter(|_| has_plan && has_leader) else {
+            self.pause_hold();
             return Vec::new();
         };
 
@@ -97,6 +97,12 @@ impl BackupRunner {
         self.holding.mass = verdict.mass;
         self.publish_held();
         allowed
+    }
+
+    /// Puts off the deletions that wait, until the next plan is reviewed.
+    pub(super) fn pause_hold(&mut self) {
+        self.holding.hold.pause();
+        self.publish_held();
     }
 
     /// Publishes the held backups, and logs when a hold begins or ends.

@@ -42,6 +42,7 @@ impl BackupRunner {
     pub(super) fn step(&mut self) -> Result<(), BackupError> {
         let choice = self.deps.env.target();
         if matches!(choice, TargetChoice::None) {
+            self.pause_hold();
             return Ok(self.deps.env.stop_collecting()?);
         }
 
@@ -49,7 +50,10 @@ impl BackupRunner {
         self.deps.env.start_collecting();
         let limit_ms = self.deps.settings.schedule.increment_interval_ms.saturating_add(OVERDUE_MS);
         self.deps.handle.tail.set_schedule(self.schedule.follows_flags().then_some(limit_ms));
-        let Some(mut chosen) = choice.ready() else { return Ok(()) };
+        let Some(mut chosen) = choice.ready() else {
+            self.pause_hold();
+            return Ok(());
+        };
 
         self.withdraw_tail_from_former_target(chosen.settings);
         self.list_if_due(&mut chosen)?;

@@ -52,7 +52,7 @@ fn find_refused_credentials(report: &MemberReport) -> Option<Problem> {
         return None;
     }
     let text = format!("still uses its earlier credentials, because it can't reload {refusal}");
-    let advice = "correct the file, which needs no restart; until then, the member would not start again";
+    let advice = "correct the file now, because the member needs it for its next start";
     Some(problem(Warning, ProblemCode::Plugin, text, advice))
 }
 

@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Credentials are sent only to their own server, whatever a grant says. The file is reloaded when it changes. If the
-//! new content is invalid, or the file is gone, that is reported, and the previous credentials stay in use.
+//! new content is invalid or empty, or the file is gone, that is reported, and the previous credentials stay in use.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -82,6 +82,8 @@ struct LoadedFile {
     version: FileVersion,
     /// Why the file as it is now can't be loaded.
     refusal: Option<String>,
+    /// True if it has nothing but white space.
+    is_blank: bool,
     entries: BTreeMap<String, Arc<Credential>>,
 }
 
@@ -194,7 +196,7 @@ impl CredentialsFile {
             return loaded;
         }
 
-        match read(path) {
+        match reread(path, &loaded) {
             Ok(read) => *loaded = read,
             Err(error) => {
                 let error = error.to_string();
@@ -222,8 +224,21 @@ impl FileVersion {
 
 /// Reads and validates the file. The error names the file.
 fn read(path: &Path) -> Result<LoadedFile, ConfigError> {
-    let subject = || format!("the credentials of plugins in {}", files::misplaced::secret_file_name(path));
-    read_entries(path).map_err(|error| error.within(subject()))
+    read_entries(path).map_err(|error| error.within(subject(path)))
+}
+
+/// Reads a file that has changed. An empty one is being written, or is the output of a command that has failed.
+fn reread(path: &Path, before: &LoadedFile) -> Result<LoadedFile, ConfigError> {
+    let now = read(path)?;
+    if now.is_blank && !before.entries.is_empty() {
+        let empty = ConfigError::Invalid("the file is empty; to remove all entries, leave a comment in it".to_owned());
+        return Err(empty.within(subject(path)));
+    }
+    Ok(now)
+}
+
+fn subject(path: &Path) -> String {
+    format!("the credentials of plugins in {}", files::misplaced::secret_file_name(path))
 }
 
 fn read_entries(path: &Path) -> Result<LoadedFile, ConfigError> {
@@ -252,7 +267,7 @@ fn read_entries(path: &Path) -> Result<LoadedFile, ConfigError> {
         warn!("every user of this machine can read the credentials of plugins", path = path.display().to_string());
     }
     let entries = entries.into_iter().map(|(name, entry)| (name, Arc::new(entry))).collect();
-    Ok(LoadedFile { version: FileVersion::of(&metadata), refusal: None, entries })
+    Ok(LoadedFile { version: FileVersion::of(&metadata), refusal: None, is_blank: text.trim().is_empty(), entries })
 }
 
 /// Describes a parse error. The parser's own message may quote a secret value, so that part is left out.
@@ -424,6 +439,9 @@ mod tests {
         write(&path, "[a]\nserver = \"https://a\"\nbearer = \"fo", 0o600);
         assert_eq!(token(), "three");
         assert!(credentials.refusal().unwrap().contains("line 3"));
+        write(&path, "\n", 0o600);
+        assert_eq!(token(), "three");
+        assert!(credentials.refusal().unwrap().contains("the file is empty"));
         fs::remove_file(&path).unwrap();
         assert_eq!(token(), "three");
         assert!(credentials.refusal().unwrap().contains("No such file"));
@@ -435,6 +453,8 @@ mod tests {
         for other in ["http://a", "https://a:444", "https://b"] {
             assert!(credentials.get("a").unwrap().check(&base_url(other)).is_err(), "{other}");
         }
+        write(&path, "# none\n", 0o600);
+        assert!(credentials.refusal().is_none() && credentials.get("a").is_err());
     }
 
     /// The kubelet writes each version of a Secret into a new directory, and then swaps the link `..data`.

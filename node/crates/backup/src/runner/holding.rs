@@ -39,7 +39,7 @@ impl Holding {
     pub(super) fn open(dir: &LocalPath, unix_ms: u64) -> Self {
         let path = dir.join(FILE_NAME);
         let hold = match path.read().and_then(|content| Ok(serde_json::from_slice(&content)?)) {
-            // If the clock was set back, the age is unknown, and so it counts as long.
+            // A file that is dated far ahead has an unknown age, so it counts as old too.
             Ok(HoldFile { saved_unix_ms, hold }) => DeletionHold::resume(hold, unix_ms.abs_diff(saved_unix_ms)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => DeletionHold::default(),
             Err(error) => {

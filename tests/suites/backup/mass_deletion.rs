@@ -111,7 +111,9 @@ async fn the_day_of_a_mass_deletion_does_not_pass_without_a_quorum() {
         take_full(&cluster, 0).await;
     }
     delete_key(&cluster).await;
-    eventually!(every = POLL, due_ms(&cluster).is_some(), "timeout until the deletion is held");
+    // The list would also show a deletion that only the other member holds yet.
+    let is_held = || cluster.members[0].log().contains("waits for a day") && due_ms(&cluster).is_some();
+    eventually!(every = POLL, is_held(), "timeout until the deletion is held");
     let (first_due_ms, count) = (due_ms(&cluster).unwrap(), full_count(dir.path()));
 
     cluster.members[1].kill();
@@ -146,7 +148,9 @@ fn a_simulation_holds_a_mass_deletion_too() {
 #[ignore = "slow"]
 async fn a_full_backup_stays_verified_when_its_increments_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
-    let cluster = Cluster::started(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", dir.path().display())]).await;
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &[&format!("--backup-dir={}", dir.path().display())]);
+    let clock = ShortenedClock::from_now(&mut cluster.members[0]);
+    cluster.start().await;
     let member = &cluster.members[0];
     let code = "planBackup({ existing }) { return { action: 'none', nextCallInMs: 1000, \
         delete: existing.filter((it) => it.base).map((it) => it.id) }; }";
@@ -159,6 +163,8 @@ async fn a_full_backup_stays_verified_when_its_increments_are_deleted() {
 
     let full = take_full(&cluster, 0).await;
     eventually!(every = POLL, is_verified(&full), "timeout until the full backup is verified");
+    // An increment that is taken in the pause after a verification gets no hash to be verified with.
+    clock.jump_by(HOUR_S);
     put(&cluster, 0, "key", "later").await.unwrap();
     let increment = backups(member, &["now"])["id"].as_str().unwrap().to_owned();
     eventually!(every = POLL, is_verified(&increment), "timeout until the increment is verified");

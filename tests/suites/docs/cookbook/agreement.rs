@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
-use kuorum_proto::kuorum::v1::{PluginInspectRequest, PluginTailLine, PluginTailWhat};
+use kuorum_proto::kuorum::v1::{PluginInspectRequest, PluginTailLine, PluginTailWhat, QuotaAlarm};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{ask, run_with};
@@ -92,16 +92,18 @@ async fn await_trace(member: &Member, clock: &ShortenedClock, stop: usize) -> Va
     found.unwrap()
 }
 
-/// Waits until the member has accepted the plan of a stop. A recipe logs its trace before it returns, and a jump of the
-/// clock at that moment would make the commit of its state time out.
-async fn await_plan(member: &Member, name: &str, stop: usize) {
+/// Waits until the member has accepted the plan of a stop, and applied its alarm. A recipe logs its trace before it
+/// returns. A jump of the clock at that moment would time out the commit of its state, or bring the next call too soon.
+async fn await_plan(member: &Member, name: &str, stop: usize, trace: &Value) {
+    let alarm = if trace["decision"]["alarm"] == "warn" { QuotaAlarm::Warn } else { QuotaAlarm::None };
     let mut plugins = PluginsClient::new(member.client().channel);
     let request = PluginInspectRequest { name: name.into(), history_ms: QUARTER_S * 1_000, ..Default::default() };
     let is_of_stop =
         |line: &PluginTailLine| line.what() == PluginTailWhat::Plan && line.text.contains(&format!("<stop{stop}>"));
     let mut is_accepted = async || {
-        let history = plugins.inspect(request.clone()).await.unwrap().into_inner().history;
-        history.unwrap_or_default().lines.iter().any(is_of_stop)
+        let plugin = plugins.inspect(request.clone()).await.unwrap().into_inner();
+        let has_alarm = plugin.decision.unwrap_or_default().alarm() == alarm;
+        has_alarm && plugin.history.unwrap_or_default().lines.iter().any(is_of_stop)
     };
     eventually!(every = POLL, is_accepted().await, "{name}, stop {stop}: the plan is not accepted");
 }
@@ -134,8 +136,8 @@ async fn compare(recipe: &str) -> Vec<Value> {
     let grants: &[&str] = if name == "tenants" { &["--kv-read=/limits/"] } else { &[] };
     load_script(&cluster, 0, &traced(recipe, 60_000), &[&["--config-json", &config], grants].concat()).json();
     ask(member, &["activate", name]).json();
-    await_trace(member, &clock, 0).await;
-    await_plan(member, name, 0).await;
+    let first = await_trace(member, &clock, 0).await;
+    await_plan(member, name, 0, &first).await;
 
     let listed = || summary(backups(member, &["list"])["backups"].as_array().unwrap().iter());
     let applied = async || cluster.client(0).status().await.raft_applied_index;
@@ -173,7 +175,7 @@ async fn compare(recipe: &str) -> Vec<Value> {
 
         clock.jump_to(stop * QUARTER_S + 2);
         let real = await_trace(member, &clock, number).await;
-        await_plan(member, name, number).await;
+        await_plan(member, name, number, &real).await;
         let notices = events(&report, "notice").map(|event| event["text"].as_str().unwrap());
         let simulated = trace(notices, number).unwrap();
         assert!(real == simulated, "{name}, stop {number}:\nmember    {real}\nsimulator {simulated}");

@@ -158,14 +158,20 @@ async fn compare(recipe: &str) -> Vec<Value> {
             );
         }
 
+        // A verification that seems to have taken hours is followed by a pause of hours, so none may run at a jump.
+        let are_verified = || listed().into_iter().map(|(_, is_verified)| is_verified).min() == Some(true);
+        if reads_backups && number == 1 {
+            eventually!(every = POLL, are_verified(), "{name}: the first backup is not verified");
+        }
         clock.jump_to((stop - 1) * QUARTER_S);
         if reads_backups {
             backups(member, &["now"]);
+            eventually!(every = POLL, are_verified(), "{name}, stop {number}: the backup is not verified");
             // Plugins learn of a verified backup when the member assesses its status.
             let status = || run_with(&[], &["status", "--output=json", "--endpoints", &member.endpoint()]).out;
             let is_saved =
                 || serde_json::from_str::<Value>(&status()).unwrap()["last_verified_backup"]["revision"] == number;
-            eventually!(every = POLL, is_saved(), "{name}, stop {number}: the backup is not verified");
+            eventually!(every = POLL, is_saved(), "{name}, stop {number}: status lacks the verified backup");
         }
         let before = applied().await;
         put(&cluster, 0, &format!("/registry/{number}"), random.bytes(VALUE_BYTES)).await.unwrap();

@@ -140,6 +140,15 @@ async fn compare(recipe: &str) -> Vec<Value> {
     await_plan(member, name, 0, &first).await;
 
     let listed = || summary(backups(member, &["list"])["backups"].as_array().unwrap().iter());
+    // A verification that seems to have taken hours is followed by a pause of hours, so none may run at a jump.
+    let are_verified = || {
+        let all = listed();
+        !all.is_empty() && all.iter().all(|(_, is_verified)| *is_verified)
+    };
+    if reads_backups {
+        eventually!(every = POLL, are_verified(), "{name}: the first backup is not verified");
+    }
+
     let applied = async || cluster.client(0).status().await.raft_applied_index;
     let mut random = Random::new(1);
     let mut decisions = Vec::new();
@@ -158,11 +167,6 @@ async fn compare(recipe: &str) -> Vec<Value> {
             );
         }
 
-        // A verification that seems to have taken hours is followed by a pause of hours, so none may run at a jump.
-        let are_verified = || listed().into_iter().map(|(_, is_verified)| is_verified).min() == Some(true);
-        if reads_backups && number == 1 {
-            eventually!(every = POLL, are_verified(), "{name}: the first backup is not verified");
-        }
         clock.jump_to((stop - 1) * QUARTER_S);
         if reads_backups {
             backups(member, &["now"]);

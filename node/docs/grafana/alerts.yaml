@@ -469,6 +469,14 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} has expired or is not valid yet, and new connections fail"
           runbook_url: node/docs/troubleshooting.md#certificate-expired
+      - alert: KuorumReloadFailed
+        expr: kuorum_problem{code="reload-failed"} > 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't reload a TLS file or its credentials file: kuorum status names the file"
+          runbook_url: node/docs/troubleshooting.md#reload-failed
       - alert: KuorumNoNewBackup
         expr: kuorum_problem{code="backup-failed"} > 1
         for: 15m
@@ -483,7 +491,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An enforced plugin or the credentials file does not work on {{ $labels.instance }}: kuorum status names it"
+          summary: "An enforced plugin does not work on {{ $labels.instance }}: kuorum status names it"
           runbook_url: node/docs/troubleshooting.md#plugin
       - alert: KuorumPolicyNotInForce
         expr: kuorum_problem{code="plugin"} > 2

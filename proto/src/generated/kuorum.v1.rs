@@ -5379,9 +5379,9 @@ pub struct MemberReport {
     /// Absent from older builds.
     #[prost(message, optional, tag = "49")]
     pub connections: ::core::option::Option<ClientConnections>,
-    /// Why the file of --plugin-credentials can't be reloaded. Empty if its present content is in use.
-    #[prost(string, tag = "50")]
-    pub credentials_refusal: ::prost::alloc::string::String,
+    /// The errors of the TLS files and of the credentials file whose earlier content it still uses. Each names its file.
+    #[prost(string, repeated, tag = "50")]
+    pub reload_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";

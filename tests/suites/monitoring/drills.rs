@@ -16,6 +16,7 @@ use kuorum_tests::network::{Condition, Network};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::random::Random;
+use kuorum_tests::s3::write_private;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, files};
@@ -31,7 +32,7 @@ use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
-    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable";
+    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -70,6 +71,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("divergence", divergence().boxed_local()),
         ("damage", corrupt_value().boxed_local()),
         ("certificates", expiry().boxed_local()),
+        ("reload", failed_reload().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
         ("unreadable", unreadable_backup().boxed_local()),
@@ -471,6 +473,24 @@ async fn expiry() {
     certificates::replace(&secured.member.certificate, &[&renewed.certificate]);
     certificates::replace(&secured.member.key, &[&renewed.key]);
     site.recovers().await;
+}
+
+async fn failed_reload() {
+    let home = tempfile::tempdir().unwrap();
+    let secured = Secured::by(&Authority::new(home.path(), "ca"));
+    let credentials = home.path().join("credentials.toml");
+    write_private(&credentials, "[a]\nserver = 'https://a'\n");
+    let mut cluster = Cluster::secured(&Subject::kuorum(), 1, &secured);
+    cluster.members[0].flags.push(format!("--plugin-credentials={}", credentials.display()));
+    let mut site = Site::of(cluster).start().await;
+
+    for file in [&secured.member.key, &credentials] {
+        let content = fs::read(file).unwrap();
+        fs::write(file, "").unwrap();
+        says(&site.sees(&["reload-failed"]).await["text"], file.to_str().unwrap());
+        fs::write(file, content).unwrap();
+        site.recovers().await;
+    }
 }
 
 async fn forgotten_etcd() {

@@ -70,6 +70,7 @@ problem_codes! {
     WatchLag = "watch-lag", Warning;
     Connections = "connections", Warning;
     CertificateExpiring = "certificate-ending", Warning;
+    ReloadFailed = "reload-failed", Warning;
     BackupFailed = "backup-failed", Warning;
     BackupLost = "backup-lost", Warning;
     BackupDeletion = "backup-deletion", Warning;

@@ -154,6 +154,11 @@ fn find_in_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
     problems.extend(find_watch_lag(remedies, member, report));
     problems.extend(report.connections.as_ref().and_then(find_connection_shortage));
     problems.extend(certificate_problems::find(&report.certificates, status.now_ms));
+    for failure in &report.reload_failures {
+        let text = format!("can't reload a file, and still uses its earlier content: {failure}");
+        let advice = "correct the file now, because the member needs it for its next start";
+        problems.push(problem(Warning, ProblemCode::ReloadFailed, text, advice));
+    }
     problems.extend(plugin_problems::find(remedies, report));
     if let Some(backups) = &report.backups {
         problems.extend(backup_problems::find_for_member(remedies, member, backups));

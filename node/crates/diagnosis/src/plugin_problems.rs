@@ -33,7 +33,7 @@ struct MemberPlugin<'a> {
 
 /// Returns the problems of all active plugins in one member's report, without the member's name.
 pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(find_refused_credentials(report));
+    let mut problems = Vec::new();
     for policy in &remedies.status.policies {
         let Some(plugin_status) = plugin_status_of(report, policy) else { continue };
         let plugin = MemberPlugin { remedies, report, policy, plugin_status };
@@ -43,17 +43,6 @@ pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         problems.extend(plugin.find_script_warning());
     }
     problems
-}
-
-/// Returns a warning if the member still uses an earlier content of its credentials file.
-fn find_refused_credentials(report: &MemberReport) -> Option<Problem> {
-    let refusal = &report.credentials_refusal;
-    if refusal.is_empty() {
-        return None;
-    }
-    let text = format!("still uses its earlier credentials, because it can't reload {refusal}");
-    let advice = "correct the file now, because the member needs it for its next start";
-    Some(problem(Warning, ProblemCode::Plugin, text, advice))
 }
 
 /// Returns the ongoing failures of enforced plugins on all members. They are for `/metrics`, which anybody may read, so

@@ -114,10 +114,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::CertificateExpired => {
             ("has a certificate that is not valid now", "no longer reports an invalid certificate")
         }
-        Code::Plugin => (
-            "has a plugin or a credentials file that does not work",
-            "no longer reports a problem of its plugins or credentials",
-        ),
+        Code::Plugin => ("has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
         Code::MemberUnreachable => ("is unreachable, or does not reach a peer", "is no longer reported as unreachable"),
         Code::PeerBlocked => ("accepts no connection from a peer", "is no longer reported as blocked for a peer"),
         Code::PeerUrl => ("has other peer URLs than the member list", "is no longer reported with other peer URLs"),
@@ -138,6 +135,9 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::Connections => ("is short of client connections", "is no longer short of client connections"),
         Code::CertificateExpiring => {
             ("has a certificate that expires soon", "no longer reports a certificate that expires soon")
+        }
+        Code::ReloadFailed => {
+            ("can't reload a TLS file or its credentials file", "no longer reports a file that it can't reload")
         }
         Code::BackupFailed => ("fails to take its backups", "no longer reports failed backups"),
         Code::BackupLost => ("has lost backups", "no longer reports lost backups"),
@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn each_kind_of_event_is_a_sentence() {
         for (kind, text, sentence) in [
-            ("problem", "plugin began on m0", "Member m0 has a plugin or a credentials file that does not work."),
+            ("problem", "plugin began on m0", "Member m0 has an enforced plugin that does not work."),
             ("problem", "no-quorum ended on a began on b", "Member a began on b reaches a quorum again."),
             ("problem", "later began on m0", "Member m0 has the problem \"later\"."),
             ("election", "m2 leads in term 4", "Member m2 leads in term 4."),

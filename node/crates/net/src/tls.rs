@@ -83,6 +83,9 @@ struct CredentialsState {
     generated: Option<GeneratedCertificate>,
     // A lock: connections begin on many threads while another reloads the files. Held only to clone the pointer.
     loaded: RwLock<Arc<LoadedTls>>,
+    /// Why the files as they are now can't be used.
+    // A lock: the thread that reloads writes it, and any I/O worker may report it.
+    refusal: RwLock<Option<String>>,
 }
 
 /// The contents of the files, ready for use.
@@ -159,7 +162,13 @@ impl TlsCredentials {
         let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
         let contents = TlsFiles::read(settings)?;
         let loaded = RwLock::new(Arc::new(LoadedTls::new(contents, settings, generated.as_ref())?));
-        Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded })))
+        let refusal = RwLock::new(None);
+        Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded, refusal })))
+    }
+
+    /// Returns why the present content of the files is not in use.
+    pub fn refusal(&self) -> Option<String> {
+        self.0.refusal.read().clone()
     }
 
     fn save_self_signed(&self) -> Result<()> {
@@ -273,6 +282,7 @@ impl TlsCredentials {
         let before = Arc::clone(&self.0.loaded.read());
         if contents.as_ref().is_ok_and(|contents| *contents == before.contents) {
             *last_error = None;
+            *self.0.refusal.write() = None;
             return;
         }
         let loaded = contents.and_then(|contents| {
@@ -282,6 +292,7 @@ impl TlsCredentials {
         match loaded.map_err(|error| error.to_string()) {
             Ok(loaded) => {
                 *last_error = None;
+                *self.0.refusal.write() = None;
                 info!(
                     "certificates have changed; new connections use them",
                     certificate = loaded.identity.as_ref().map_or_else(String::new, |new| new.leaf.to_string())
@@ -292,6 +303,7 @@ impl TlsCredentials {
                 // Warn only at the second failure: a certificate and its key are rarely replaced at the same time.
                 Some(before) if before.message == message => {
                     if !std::mem::replace(&mut before.is_logged, true) {
+                        *self.0.refusal.write() = Some(message.clone());
                         warn!("new certificates can't be used; the previous ones stay in use", error = message);
                     }
                 }

@@ -388,7 +388,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         skips_fsync: Some(node.monitor.skips_fsync),
         fsync_p99_us: metrics::get().recent.fsyncs.p99_us(),
         certificates: certificates(node),
-        credentials_refusal: node.monitor.credentials_refusal.lock().clone(),
+        reload_failures: reload_failures(node),
         standings: node.loaded_plugins.statuses(&node.plugins.list()),
         load: if request.with_load { node.activity.load(uptime_ms) } else { Vec::new() },
         backups: backups?,
@@ -417,6 +417,15 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         rebuild_flags: node.monitor.rebuild_flags.clone(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })
+}
+
+fn reload_failures(node: &Node) -> Vec<String> {
+    let tls = &node.own.tls;
+    let refusals = [tls.clients.refusal(), tls.peers.refusal(), node.monitor.credentials_refusal.lock().clone()];
+    let mut failures = Vec::from_iter(refusals.into_iter().flatten());
+    // Both ports may use the same files.
+    failures.dedup();
+    failures
 }
 
 pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {

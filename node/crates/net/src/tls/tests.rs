@@ -341,12 +341,14 @@ fn new_files_are_used_once_they_fit_together() {
     for is_logged in [false, true, true] {
         called.reload(&mut refused);
         assert_eq!(refused.as_ref().map(|refused: &ReloadError| refused.is_logged), Some(is_logged));
+        assert_eq!(called.refusal().is_some(), is_logged);
         assert!(handshake(&of_old, &called).is_ok() && handshake(&of_new, &called).is_err());
     }
     put("server.key", "server.key");
     put("ca.pem", "ca.pem");
     called.reload(&mut refused);
     assert!(refused.is_none() && handshake(&of_new, &called).is_ok() && handshake(&of_old, &called).is_err());
+    assert_eq!(called.refusal(), None);
 }
 
 #[test]

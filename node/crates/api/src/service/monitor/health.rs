@@ -23,7 +23,7 @@ pub struct Monitor {
     pub(super) skips_fsync: bool,
     pub leader_priority: LeaderPriority,
     // A lock, since a background job writes it and any I/O worker may report it.
-    pub(super) credentials_refusal: Mutex<String>,
+    pub(super) credentials_refusal: Mutex<Option<String>>,
     // A lock, since any I/O worker may assess.
     memory: Mutex<Memory>,
 }
@@ -89,7 +89,7 @@ impl Monitor {
 
     /// Records why the credentials file can't be reloaded, or that it can.
     pub fn set_credentials_refusal(&self, refusal: Option<String>) {
-        *self.credentials_refusal.lock() = refusal.unwrap_or_default();
+        *self.credentials_refusal.lock() = refusal;
     }
 
     /// The time since this member first assessed the other one.

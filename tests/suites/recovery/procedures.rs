@@ -46,8 +46,17 @@ async fn a_cluster_whose_members_have_all_moved_is_told_so_and_loses_nothing() {
     site.move_all();
     site.members.iter_mut().for_each(Member::start);
 
-    let status = site.status_with("Move a whole cluster").await;
-    assert!(former_urls[..VOTERS].iter().all(|url| status.contains(url)) && !status.contains("wait for"), "{status}");
+    // Two voters suffice for the advice, so the others may be missing from its first version.
+    let mut status;
+    eventually!(
+        {
+            status = site.status();
+            let is_named = |(member, url): (&Member, &String)| status.contains(&format!("{} at {url}", member.name));
+            status.contains("Move a whole cluster") && site.members.iter().zip(&former_urls).all(is_named)
+        },
+        "{status}"
+    );
+    assert!(!status.contains("wait for") && !status.contains("PEER_URL"), "{status}");
     site.take_steps(&status).await;
     site.check_is_whole("v").await;
     assert!(!site.status().contains("the member list has"), "{}", site.status());
@@ -61,6 +70,18 @@ async fn a_cluster_whose_members_have_all_moved_is_told_so_and_loses_nothing() {
         site.members[number].start_ready().await;
     }
     assert_eq!(get(&mut site.members[1].client(), "written", false).await.unwrap(), "afterwards");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn the_steps_of_a_move_bring_back_members_that_were_down() {
+    let site = &mut Site::new(Origin::Founded).await;
+    site.move_all();
+    site.members[..2].iter_mut().for_each(Member::start);
+
+    let status = site.status_with("Move a whole cluster").await;
+    site.take_steps(&status).await;
+    site.check_is_whole("v").await;
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 
 use kuorum_base::command::{self, Command};
 use kuorum_lifecycle::advice::{self, Addition, Comparison, Step, Survivor};
+use kuorum_lifecycle::peer_urls;
 use kuorum_member::member_state::{BackupEnd, BackupSource, MemberState};
 use kuorum_proto::kuorum::v1::MemberStatus;
 
@@ -17,6 +18,8 @@ const NOTIFY_FLAG: &str = "--notify-clients";
 const BUMP_FLAGS: &str = "--bump-revision=1000000000 --mark-compacted";
 /// With authentication on, a member reports its target only to root, who can't log in without a quorum.
 const HIDDEN_TARGET: &str = "the cluster's backup target (see --backup-to or its plugin)";
+/// Stands for a peer URL that only the operator knows. It is not a valid URL, so a command that still has it fails.
+const UNKNOWN_URL: &str = "PEER_URL";
 
 /// Returns the steps that rebuild the cluster around the survivor. `states` are those of all members that answered.
 pub(crate) fn describe(remedies: &Remedies<'_>, survivor: &Survivor, states: &[MemberState]) -> Vec<String> {
@@ -230,7 +233,20 @@ impl Recovery<'_> {
     }
 
     /// Words the step that brings a former member into the survivor's new cluster.
-    fn add_text(&self, Addition { name, peer_urls, is_learner, is_standby }: &Addition) -> String {
+    fn add_text(&self, addition: &Addition) -> String {
+        let Addition { name, is_learner, is_standby, .. } = addition;
+
+        let mut peer_urls = addition.peer_urls.clone();
+        let mut explain_url = String::new();
+        if addition.may_have_moved {
+            explain_url = format!(
+                "it did not answer, and may have moved from {}, so replace {UNKNOWN_URL} with its current peer URL; ",
+                peer_urls.join(",")
+            );
+            peer_urls = vec![UNKNOWN_URL.to_owned()];
+        }
+        let peer_urls = &peer_urls;
+
         // The member's own --initial-cluster may not name the survivor, and its data directory may be lost.
         let mut entries = initial_cluster_entries(&self.survivor.name, &self.survivor_peer_urls());
         entries.extend(initial_cluster_entries(name, peer_urls));
@@ -249,17 +265,17 @@ impl Recovery<'_> {
             "at once start it with its usual flags, since writes may stop until it runs; wait until it follows"
         };
         format!(
-            "rebuild {name}, unless --auto-join has brought it back: stop it if it runs; {keep_role}on its machine, \
-             run `kuorum member rebuild` with its usual flags and `{initial_cluster}`{IN_FILE}, which sets any data \
-             aside; {start}"
+            "rebuild {name}, unless --auto-join has brought it back: {explain_url}stop it if it runs; {keep_role}on \
+             its machine, run `kuorum member rebuild` with its usual flags and `{initial_cluster}`{IN_FILE}, which \
+             sets any data aside; {start}"
         )
     }
 
     /// Returns the peer URLs that the survivor has in its new cluster.
     fn survivor_peer_urls(&self) -> Vec<String> {
         match self.member {
-            Some(member) if self.state.peer_url_mismatch.is_none() => member.peer_urls.clone(),
-            Some(_) | None => self.state.peer_urls.clone(),
+            Some(member) => peer_urls::current(&self.state, &member.peer_urls),
+            None => self.state.peer_urls.clone(),
         }
     }
 

@@ -418,19 +418,54 @@ mod tests {
         assert_eq!(check(&[first(), waiting(2, Phase::Running)]), r#"HasQuorum("n2")"#);
     }
 
+    /// One of three voters, which is listed at the host old`id` and runs at `host`.
+    fn at(id: u64, host: &str) -> MemberState {
+        let mut state = MemberState { peer_urls: vec![format!("http://{host}:1")], ..holder(id, 3, 2, id) };
+        for member in &mut state.data.as_mut().unwrap().members {
+            member.peer_urls = vec![format!("http://old{}:1", member.id)];
+            member.client_urls = vec![format!("http://old{}:2", member.id)];
+        }
+        let listed = vec![format!("http://old{id}:1")];
+        if listed != state.peer_urls {
+            state.peer_url_mismatch = Some(PeerUrlMismatch { listed, is_reachable: false });
+        }
+        state
+    }
+
+    /// The peer URL with which the steps add n3, and whether it is in doubt.
+    fn url_of_third(states: &[MemberState]) -> (String, bool) {
+        for step in steps_of(states) {
+            if let Step::Add(addition) = step
+                && addition.name == "n3"
+            {
+                return (addition.peer_urls.join(","), addition.may_have_moved);
+            }
+        }
+        panic!("no step adds n3")
+    }
+
+    #[test]
+    fn the_address_of_an_absent_member_is_in_doubt_only_if_another_has_moved() {
+        let old = "http://old3:1".to_owned();
+        assert_eq!(url_of_third(&[at(1, "new1"), at(2, "new2")]), (old.clone(), true));
+        assert_eq!(url_of_third(&[at(1, "new1")]), (old.clone(), true));
+        assert_eq!(url_of_third(&[at(1, "old1")]), (old, false));
+    }
+
+    #[test]
+    fn a_member_that_waits_at_a_new_address_is_added_with_that_address() {
+        let beside_moved = |phase, url: &str| {
+            let third = MemberState { peer_urls: vec![url.to_owned()], ..waiting(3, phase) };
+            url_of_third(&[at(1, "new1"), at(2, "new2"), third])
+        };
+        for phase in [Phase::NoData, Phase::Corrupt, Phase::Excluded] {
+            assert_eq!(beside_moved(phase, "http://new3:1"), ("http://new3:1".to_owned(), false));
+            assert_eq!(beside_moved(phase, kuorum_config::DEFAULT_PEER_URL), ("http://old3:1".to_owned(), false));
+        }
+    }
+
     #[test]
     fn no_election_is_awaited_among_voters_that_have_all_moved() {
-        let at = |id: u64, host: &str| {
-            let mut state = MemberState { peer_urls: vec![format!("http://{host}:1")], ..holder(id, 3, 2, id) };
-            for member in &mut state.data.as_mut().unwrap().members {
-                member.peer_urls = vec![format!("http://old{}:1", member.id)];
-            }
-            let listed = vec![format!("http://old{id}:1")];
-            if listed != state.peer_urls {
-                state.peer_url_mismatch = Some(PeerUrlMismatch { listed, is_reachable: false });
-            }
-            state
-        };
         let moved = [at(1, "new1"), at(2, "new2")];
         assert!(matches!(advise(&moved), Advice::Moved(survivor) if survivor.name == "n2"));
         assert_eq!(check(&[at(1, "new1"), at(2, "old2")]), r#"Wait(["n1", "n2"])"#);
@@ -446,7 +481,9 @@ mod tests {
 
     fn steps_of(states: &[MemberState]) -> Vec<Step> {
         match advise(states) {
-            Advice::Force(survivor) | Advice::BringBack { otherwise: survivor, .. } => steps(&survivor, states),
+            Advice::Force(survivor) | Advice::Moved(survivor) | Advice::BringBack { otherwise: survivor, .. } => {
+                steps(&survivor, states)
+            }
             other => panic!("{other:?}"),
         }
     }

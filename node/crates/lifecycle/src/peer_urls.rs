@@ -11,7 +11,7 @@ use kuorum_base::clock::Stopwatch;
 use kuorum_base::command::Command;
 use kuorum_config::{Config, DEFAULT_PEER_URL, Url};
 use kuorum_member::flags::{are_same, is_same_address, url_texts};
-use kuorum_member::member_state::{MemberState, PeerUrlMismatch, SharedMemberState, WaitReport};
+use kuorum_member::member_state::{MemberState, PeerUrlMismatch, Phase, SharedMemberState, WaitReport};
 use kuorum_state::cluster::{Member, MemberId, Members};
 
 use crate::wait_log::WaitLog;
@@ -59,6 +59,21 @@ pub fn to_report<'a>(state: &'a MemberState, members: &[Member]) -> Option<&'a P
 /// Returns whether none of a member's URLs in the list `members` leads to it.
 pub fn is_unreachable(state: &MemberState, members: &[Member]) -> bool {
     current_mismatch(state, members).is_some_and(|mismatch| !mismatch.is_reachable)
+}
+
+/// Returns the peer URLs at which a member runs now. `listed` are those of its entry in the member list.
+pub fn current(state: &MemberState, listed: &[String]) -> Vec<String> {
+    if state.peer_url_mismatch.is_some() {
+        return state.peer_urls.clone();
+    }
+
+    // A member compares its flags with its entry only once its start has accepted its data.
+    let has_compared = matches!(state.phase, Phase::NoLeader | Phase::Running);
+    let has_peer_flags = !state.peer_urls.is_empty() && !is_default(&state.peer_urls);
+    if has_peer_flags && !has_compared {
+        return state.peer_urls.clone();
+    }
+    listed.to_vec()
 }
 
 /// Returns the mismatch in a member's state, unless its entry in `members` has changed since the comparison.

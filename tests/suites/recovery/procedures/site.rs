@@ -297,7 +297,8 @@ impl Site {
     /// Takes the step that brings the member with this number into the cluster of the `survivor`.
     async fn rebuild(&mut self, number: usize, survivor: usize, step: &str) {
         self.members[number].kill();
-        let commands = Vec::from_iter(spans(step));
+        let step = step.replace("PEER_URL", &self.members[number].peer_url());
+        let commands = Vec::from_iter(spans(&step));
         let [first @ .., rebuild, added_flags] = &commands[..] else { panic!("{step}") };
         for command in first {
             self.run_until_it_works(&self.at(survivor, command)).await;

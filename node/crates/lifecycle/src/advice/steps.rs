@@ -5,6 +5,7 @@ use kuorum_member::member_state::{BackupEnd, DataSummary, MemberState, Phase};
 use kuorum_state::cluster::Member;
 
 use super::{Comparison, Survivor, label};
+use crate::peer_urls;
 
 /// One thing that the operator does.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,8 +40,10 @@ pub enum Step {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Addition {
     pub name: String,
-    /// The listed peer URLs, or the advertised ones if the member has reported that it has moved.
+    /// The peer URLs that the member advertises, or the listed ones if it has reported nothing else.
     pub peer_urls: Vec<String>,
+    /// Whether `peer_urls` may be out of date, because the member did not answer and another one has moved.
+    pub may_have_moved: bool,
     pub is_learner: bool,
     pub is_standby: bool,
 }
@@ -89,7 +92,7 @@ pub fn steps(survivor: &Survivor, states: &[MemberState]) -> Vec<Step> {
     // The voters come first, since the cluster tolerates no failure until it has them.
     others.sort_by_key(|member| (!member.has_started(), member.is_learner, label(member)));
     for member in others {
-        steps.push(step_for_former_member(member, states));
+        steps.push(step_for_former_member(member, &data.members, states));
     }
     steps
 }
@@ -123,8 +126,8 @@ fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// Returns the step that adds a dropped member again. A member that has never started, and does not answer now, is left
-/// out instead.
-fn step_for_former_member(member: &Member, states: &[MemberState]) -> Step {
+/// out instead. `members` is the survivor's member list.
+fn step_for_former_member(member: &Member, members: &[Member], states: &[MemberState]) -> Step {
     let state = states.iter().find(|state| state.is_of(member));
     if state.is_none() && !member.has_started() {
         return Step::LeaveOut(member.peer_urls.clone());
@@ -135,8 +138,15 @@ fn step_for_former_member(member: &Member, states: &[MemberState]) -> Step {
         None => label(member),
     };
     let peer_urls = match state {
-        Some(state) if state.peer_url_mismatch.is_some() => state.peer_urls.clone(),
-        Some(_) | None => member.peer_urls.clone(),
+        Some(state) => peer_urls::current(state, &member.peer_urls),
+        None => member.peer_urls.clone(),
     };
-    Step::Add(Addition { name, peer_urls, is_learner: member.is_learner, is_standby: member.is_standby() })
+    let has_any_moved = states.iter().any(|other| peer_urls::is_unreachable(other, members));
+    Step::Add(Addition {
+        name,
+        peer_urls,
+        may_have_moved: state.is_none() && has_any_moved,
+        is_learner: member.is_learner,
+        is_standby: member.is_standby(),
+    })
 }

@@ -1,10 +1,12 @@
 //! A plain HTTP/1.1 request and its answer, read as it comes.
 
-use std::io::{BufRead, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A server that says nothing for this long is stuck.
+use crate::hang::{CHECK_INTERVAL, HangDeadline};
+
+/// A server that says nothing for this long is stuck. The time that it waits for a CPU does not count.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// An answer whose body may still be coming.
@@ -14,7 +16,7 @@ pub struct Answer {
     pub close_code: Option<u16>,
     /// Lower-case names, and values.
     pub headers: Vec<(String, String)>,
-    stream: BufReader<TcpStream>,
+    stream: BufReader<Connection>,
     /// Bytes of the current chunk, or of the body, that were not read. `None` before a chunk.
     left: Option<usize>,
     is_chunked: bool,
@@ -30,11 +32,11 @@ impl Answer {
     /// Like [`Answer::ask`], but `headers` tell the length of the body, which may stay incomplete.
     pub fn ask_without_length(port: u16, method: &str, path: &str, headers: &str, body: &[u8]) -> Answer {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the port takes connections");
-        stream.set_read_timeout(Some(SILENCE_MAX)).expect("a time is set");
+        stream.set_read_timeout(Some(CHECK_INTERVAL)).expect("a time is set");
         let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n");
         // A server may refuse a large body before it has read all of it.
         stream.write_all(&[head.as_bytes(), body].concat()).ok();
-        Answer::read_head(BufReader::new(stream))
+        Answer::read_head(BufReader::new(Connection(stream)))
     }
 
     /// Opens a WebSocket.
@@ -49,7 +51,7 @@ impl Answer {
         self.stream.fill_buf().expect("the answer comes in time");
     }
 
-    fn read_head(mut stream: BufReader<TcpStream>) -> Answer {
+    fn read_head(mut stream: BufReader<Connection>) -> Answer {
         let mut line = String::new();
         let mut next = || {
             line.clear();
@@ -105,7 +107,7 @@ impl Answer {
             Err(_) => [&[0x80 | 127][..], &(text.len() as u64).to_be_bytes()].concat(),
         };
         let frame = [&[0x81], &length[..], &[0; 4], text.as_bytes()].concat();
-        self.stream.get_mut().write_all(&frame).expect("the socket is open");
+        self.stream.get_mut().0.write_all(&frame).expect("the socket is open");
     }
 
     /// The next text from the websocket. `None` when the server closes it.
@@ -151,5 +153,25 @@ impl Answer {
     /// The whole body.
     pub fn text(mut self) -> String {
         self.lines(usize::MAX).join("\n")
+    }
+}
+
+/// A socket whose reads wait until a [`HangDeadline`] passes. Its own read timeout is only the interval of the checks.
+struct Connection(TcpStream);
+
+impl Read for Connection {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        // A deadline samples all processes, which a quick answer does not need.
+        let mut deadline = None;
+        loop {
+            match self.0.read(buffer) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    if deadline.get_or_insert_with(|| HangDeadline::after(SILENCE_MAX)).has_passed() {
+                        return Err(error);
+                    }
+                }
+                outcome => return outcome,
+            }
+        }
     }
 }

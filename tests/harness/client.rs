@@ -92,6 +92,18 @@ impl Client {
         }
     }
 
+    /// Waits until the member reports this storage version. etcd changes it in the background, also after its start.
+    pub async fn await_storage_version(&self, version: &str) {
+        let mut reported;
+        crate::eventually!(
+            {
+                reported = self.status().await.storage_version;
+                reported == version
+            },
+            "the storage version stays at {reported}, not {version}"
+        );
+    }
+
     pub async fn has_leader(&self) -> bool {
         let mut maintenance = self.maintenance.clone();
         let call = maintenance.status(StatusRequest {});

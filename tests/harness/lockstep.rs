@@ -109,8 +109,8 @@ impl Pair {
         if verb == "status"
             && let Some(etcd) = &self.etcd
         {
-            // etcd sets its storage version in the background, after its start and after a cancelled downgrade.
-            crate::eventually!(etcd.client.status().await.storage_version == "3.7.0", "etcd's storage is not at 3.7");
+            // The script may have just started etcd, or cancelled a downgrade.
+            etcd.client.await_storage_version("3.7.0").await;
         }
         self.catches_up |= verb == "watch" && step.line.contains(" rev=");
         let (got, etcds) = match &mut self.etcd {

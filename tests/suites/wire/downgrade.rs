@@ -1,29 +1,10 @@
 //! A downgrade from beginning to end, as etcd's clients see it.
 
-use std::time::Duration;
-
 use kuorum_proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction};
 use kuorum_tests::client::Client;
 use kuorum_tests::etcdctl::etcdctl;
-use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
-
-/// Both servers check the target cluster version every four seconds.
-const CHANGED_WITHIN: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(100);
-
-async fn storage_becomes(client: &mut Client, version: &str) {
-    let deadline = HangDeadline::after(CHANGED_WITHIN);
-    loop {
-        let status = client.status().await;
-        if status.storage_version == version {
-            return;
-        }
-        assert!(!deadline.has_passed(), "the storage stays at {}, not {version}", status.storage_version);
-        tokio::time::sleep(POLL).await;
-    }
-}
 
 async fn ask(client: &mut Client, action: DowngradeAction, version: &str) -> String {
     let request = pb::DowngradeRequest { action: action.into(), version: version.to_owned() };
@@ -37,9 +18,9 @@ async fn ask(client: &mut Client, action: DowngradeAction, version: &str) -> Str
 async fn downgraded(subject: &Subject) -> Vec<String> {
     let mut member = Member::started(subject, &[]).await;
     let mut client = member.ready().await;
-    storage_becomes(&mut client, "3.7.0").await;
+    client.await_storage_version("3.7.0").await;
     let mut said = vec![ask(&mut client, DowngradeAction::Enable, "3.6").await];
-    storage_becomes(&mut client, "3.6.0").await;
+    client.await_storage_version("3.6.0").await;
     for version in ["3.6.0", "3.5.0"] {
         said.push(ask(&mut client, DowngradeAction::Validate, version).await);
     }
@@ -48,7 +29,7 @@ async fn downgraded(subject: &Subject) -> Vec<String> {
     said.push(shown(r#""storageVersion":"3.6.0""#));
     said.push(shown(r#""targetVersion":"3.6.0""#));
     said.push(ask(&mut client, DowngradeAction::Cancel, "").await);
-    storage_becomes(&mut client, "3.7.0").await;
+    client.await_storage_version("3.7.0").await;
     said.push(etcdctl(&member.endpoint(), &["downgrade", "validate", "3.6"]).stdout);
     said
 }

@@ -6,7 +6,6 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use kuorum_tests::etcdctl::etcdctl;
-use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::member::Member;
 use kuorum_tests::subject::Subject;
@@ -41,8 +40,6 @@ const NOT_IN_KUORUM: &[&str] = &[
     // The same bounds, written otherwise.
     "etcd_debugging_lease_ttl_total_bucket",
 ];
-/// A member that has not decided on its versions within this time never will. The comparison then fails.
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 
 /// The parts of an HTTP response that must be the same: the status line, the meaningful headers and the body.
 fn page(member: &Member, port: u16, request: &str) -> String {
@@ -115,13 +112,8 @@ async fn pages_are_those_of_etcd() {
     let peer = ["/members", "/version", "/health", "/metrics", "/foo"];
     let kuorum = Member::started(&Subject::kuorum(), &[]).await;
     let etcd = Member::started(&Subject::etcd(), &[]).await;
-    // Both raise their storage versions a moment after their start.
-    let deadline = HangDeadline::after(SETTLED_WITHIN);
     for member in [&kuorum, &etcd] {
-        let is_settled = || page(member, member.client_port, "GET /version").contains(r#""storage":"3.7.0""#);
-        while !is_settled() && !deadline.has_passed() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        member.client().await_storage_version("3.7.0").await;
     }
     for method in ["GET", "POST"] {
         for path in client {

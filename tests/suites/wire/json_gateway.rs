@@ -194,6 +194,9 @@ fn difference(members: &[Member; 2], method: &str, path: &str, headers: &str, bo
 #[ignore = "needs etcd"]
 async fn answers_in_json_are_those_of_etcd() {
     let members = both().await;
+    for member in &members {
+        member.client().await_storage_version("3.7.0").await;
+    }
     let ask = |(path, body): &(&str, &str)| difference(&members, "POST", &format!("/v3/{path}"), "", body);
     let mut differences: Vec<String> = REQUESTS.iter().filter_map(ask).collect();
     let range = r#"{"key":"YQ=="}"#;

@@ -21,23 +21,11 @@ use kuorum_tests::random::{Random, count, seed};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
 
+use super::value_repair::FAILING_STORE;
+
 const SCRUBBED: &str = "all tables of the store are intact";
 const CORRUPT: &str = "has corrupt data";
 const HEALED_WITHIN: Duration = Duration::from_secs(120);
-
-/// Fails each read of the store while the file `FAILING` exists.
-const FAILING_STORE: &str = r#"#include <errno.h>
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
-    char link[40], path[999] = "";
-    sprintf(link, "/proc/self/fd/%d", fd);
-    if (!access(getenv("FAILING"), F_OK) && readlink(link, path, 998) > 0 && strstr(path, "/store/")) return errno = EIO, -1;
-    return syscall(SYS_pread64, fd, buffer, count, offset);
-}"#;
 
 type Values = BTreeMap<Bytes, Bytes>;
 
@@ -315,8 +303,9 @@ async fn a_read_error_that_passes_needs_no_operator() {
     let values = fill(&member, &mut Random::new(3)).await;
     member.stop();
     let library = files::compile_library(member.home(), FAILING_STORE);
-    let failing = member.home().join("failing");
-    member.preload(&library, "FAILING", &failing);
+    let home = member.home().to_owned();
+    let failing = home.join("reads");
+    member.preload(&library, "FAILING", &home);
     start_with_new_log(&mut member);
     member.wait_for_log(SCRUBBED);
     fs::write(&failing, "").unwrap();

@@ -50,12 +50,19 @@ ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
 }";
 
 /// Fails each read of the store while the directory `FAILING` has a file `reads`, and each fsync while it has `flushes`.
-const FAILING_STORE: &str = r#"#include <errno.h>
+///
+/// The flush thread's reads are spared. It reads back each table that it writes, and a failed flush ends the process.
+pub(super) const FAILING_STORE: &str = r#"#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
+static int is_flush_thread(void) {
+    char name[16] = {0};
+    return !prctl(PR_GET_NAME, name) && !strcmp(name, "flush");
+}
 static int fails(int fd, const char *kind) {
     char flag[999], link[40], path[999] = {0};
     snprintf(flag, sizeof flag, "%s/%s", getenv("FAILING"), kind);
@@ -63,7 +70,8 @@ static int fails(int fd, const char *kind) {
     return !access(flag, F_OK) && readlink(link, path, 998) > 0 && strstr(path, "/member/store");
 }
 ssize_t pread64(int fd, void *buffer, size_t count, long offset) {
-    return fails(fd, "reads") ? (errno = EIO, -1) : syscall(SYS_pread64, fd, buffer, count, offset);
+    if (fails(fd, "reads") && !is_flush_thread()) return errno = EIO, -1;
+    return syscall(SYS_pread64, fd, buffer, count, offset);
 }
 int fsync(int fd) { return fails(fd, "flushes") ? (errno = EIO, -1) : syscall(SYS_fsync, fd); }
 int fdatasync(int fd) { return fsync(fd); }"#;

@@ -167,6 +167,22 @@ impl Cluster {
         *running.first().expect("one more member runs")
     }
 
+    /// Transfers leadership until this member leads. One transfer can fail in a healthy cluster: the target may not
+    /// have applied the last change of the members, or may not be connected to all voters yet.
+    pub async fn make_leader(&mut self, number: usize) {
+        let request = pb::MoveLeaderRequest { target_id: self.id(number).await };
+        let deadline = HangDeadline::after(LEADER_WITHIN);
+        loop {
+            let leader = self.leader().await;
+            if leader == number {
+                return;
+            }
+            let outcome = self.client(leader).maintenance.move_leader(request).await;
+            assert!(!deadline.has_passed(), "member {number} never leads: {outcome:?}");
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     /// Makes the other two of three members stop retaining the Raft log for one that is down. Returns the new leader.
     ///
     /// A leader counts the silence of a member in ticks, and skips some on a busy machine. So this transfers leadership instead

@@ -20,15 +20,6 @@ pub(crate) fn open_port(member: &mut Member) {
     member.peer_port = member.advertised_peer_port.take().unwrap();
 }
 
-async fn lead(cluster: &mut Cluster, number: usize) {
-    let transfer = pb::MoveLeaderRequest { target_id: cluster.id(number).await };
-    let leader = cluster.leader().await;
-    eventually!(
-        cluster.client(leader).maintenance.move_leader(transfer).await.is_ok() || cluster.leader().await == number,
-        "member {number} never leads"
-    );
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_nobody_can_dial_gets_a_snapshot_counts_for_the_quorum_and_can_lead() {
@@ -49,7 +40,7 @@ async fn a_member_that_nobody_can_dial_gets_a_snapshot_counts_for_the_quorum_and
     client.put_for_sure(kv::put("through", "a follower")).await;
     assert_eq!(get(&mut client, "through", false).await.unwrap(), "a follower");
 
-    lead(&mut cluster, closed).await;
+    cluster.make_leader(closed).await;
     cluster.members[3 - leader - closed].start_ready().await.put_for_sure(kv::put("through", "another")).await;
     cluster.aligned().await;
 }
@@ -84,7 +75,7 @@ async fn the_only_member_that_can_be_dialled_is_not_removed() {
     cluster.members[..2].iter_mut().for_each(Member::start);
     let mut client = cluster.members[0].ready().await;
     // The third can't follow the second.
-    lead(&mut cluster, 0).await;
+    cluster.make_leader(0).await;
     cluster.members[2].start_ready().await;
     // A learner is added only once all voters have been connected for a while, which a removal needs too.
     let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], is_learner: true };

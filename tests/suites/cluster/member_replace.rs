@@ -121,9 +121,7 @@ async fn all_members_are_replaced_under_load_without_a_failed_write() {
     for (name, leader, asked, said) in
         [("m1", 0, 0, "moved leadership"), ("n2", 1, 0, "removed n2"), ("m3", 0, 1, "leadership by itself")]
     {
-        let request = pb::MoveLeaderRequest { target_id: cluster.ids().await[leader] };
-        let current = cluster.leader().await;
-        cluster.client(current).maintenance.move_leader(request).await.unwrap();
+        cluster.make_leader(leader).await;
         let mut new = named(name, &[STRICT_OFF]);
         let stop = Arc::new(AtomicBool::new(false));
         let writers: Vec<_> = cluster.members[1..].iter().map(|member| write_until(member, &stop)).collect();

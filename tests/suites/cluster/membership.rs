@@ -158,12 +158,7 @@ async fn a_member_that_was_away_meets_those_who_came_meanwhile() {
     cluster.members[fourth].start_ready().await;
     cluster.client(fourth).put("k", "four").await.unwrap();
     // The newcomer must lead when the other member returns.
-    let leader = cluster.leader().await;
-    if leader != fourth {
-        let target_id = cluster.id(fourth).await;
-        let request = pb::MoveLeaderRequest { target_id };
-        cluster.client(leader).maintenance.move_leader(request).await.unwrap();
-    }
+    cluster.make_leader(fourth).await;
     cluster.members[2].start_ready().await;
     cluster.client(2).put("k", "together").await.unwrap();
     cluster.aligned().await;

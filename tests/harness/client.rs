@@ -10,6 +10,7 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
+use crate::clock::POLL;
 use crate::hang::HangDeadline;
 use crate::kv;
 
@@ -17,6 +18,8 @@ use crate::kv;
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A cluster that has taken no write within this time never will.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
+/// Both servers check the target cluster version every four seconds.
+const STORAGE_VERSION_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub struct Client {
@@ -94,14 +97,15 @@ impl Client {
 
     /// Waits until the member reports this storage version. etcd changes it in the background, also after its start.
     pub async fn await_storage_version(&self, version: &str) {
-        let mut reported;
-        crate::eventually!(
-            {
-                reported = self.status().await.storage_version;
-                reported == version
-            },
-            "the storage version stays at {reported}, not {version}"
-        );
+        let deadline = HangDeadline::after(STORAGE_VERSION_WITHIN);
+        loop {
+            let reported = self.status().await.storage_version;
+            if reported == version {
+                return;
+            }
+            assert!(!deadline.has_passed(), "the storage version stays at {reported}, not {version}");
+            tokio::time::sleep(POLL).await;
+        }
     }
 
     pub async fn has_leader(&self) -> bool {

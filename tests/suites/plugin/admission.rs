@@ -147,7 +147,13 @@ async fn a_plugin_that_denies_everything_does_not_lock_the_operator_out() {
     let added = client.cluster.member_add(learner).await.unwrap().into_inner().member.unwrap();
     client.cluster.member_remove(pb::MemberRemoveRequest { id: added.id }).await.unwrap();
     let leader = cluster.leader().await;
-    cluster.make_leader((leader + 1) % 3).await;
+    let other = cluster.ids().await[(leader + 1) % 3];
+    let request = pb::MoveLeaderRequest { target_id: other };
+    let mut leading = cluster.client(leader).maintenance;
+    // A member that has not applied the change of the members yet declines.
+    if leading.move_leader(request).await.is_err() {
+        leading.move_leader(request).await.unwrap();
+    }
 
     load(&cluster, 2, &golden_path("probe"), &["--name", "probe", "--reset"]).json();
     ask(&cluster.members[2], &["activate", "probe"]).json();

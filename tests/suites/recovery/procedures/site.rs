@@ -297,16 +297,28 @@ impl Site {
     /// Takes the step that brings the member with this number into the cluster of the `survivor`.
     async fn rebuild(&mut self, number: usize, survivor: usize, step: &str) {
         self.members[number].kill();
-        let step = step.replace("PEER_URL", &self.members[number].peer_url());
-        let commands = Vec::from_iter(spans(&step));
+        let commands = Vec::from_iter(spans(step));
         let [first @ .., rebuild, added_flags] = &commands[..] else { panic!("{step}") };
         for command in first {
-            self.run_until_it_works(&self.at(survivor, command)).await;
+            self.run_for(number, &self.at(survivor, command)).await;
         }
 
         let usual_flags = self.members[number].arguments().join(" ".as_ref()).into_string().unwrap();
-        self.run_until_it_works(&format!("{rebuild} {usual_flags} {added_flags}")).await;
+        self.run_for(number, &format!("{rebuild} {usual_flags} {added_flags}")).await;
         self.members[number].start_ready().await;
+    }
+
+    /// Runs a command for a stopped member. One that asks for the member's peer URL is first run as it is printed,
+    /// which must fail and leave the member's data alone.
+    async fn run_for(&self, number: usize, command: &str) {
+        let member = &self.members[number];
+        if command.contains("PEER_URL") {
+            let before = files::contents(member.data_dir());
+            let printed = self.shell(command);
+            assert!(!printed.success && printed.stderr.contains("or unixs: PEER_URL"), "{command}: {printed:?}");
+            assert!(files::contents(member.data_dir()) == before, "{command} has changed the data");
+        }
+        self.run_until_it_works(&command.replace("PEER_URL", &member.peer_url())).await;
     }
 
     /// Checks that the cluster has its three voters and its learner, this value, and no critical problem.

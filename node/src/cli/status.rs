@@ -5,9 +5,11 @@ mod backups;
 mod copies;
 mod json;
 mod printed_commands;
+mod problems;
 mod survey;
 mod table;
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -16,7 +18,10 @@ use kuorum_base::clock::date;
 use kuorum_client::access::ClusterFlags;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
-use kuorum_proto::kuorum::v1::{CertificateStatus, MemberStatus, Problem, Severity};
+use kuorum_diagnosis::{group_by_cause, sentence_of};
+use kuorum_proto::kuorum::v1::{
+    CertificateStatus, ClusterEvent, ClusterStatusResponse, MemberStatus, Problem, Severity,
+};
 
 use self::survey::Survey;
 
@@ -27,8 +32,10 @@ pub(super) struct StatusArgs {
     /// The least severe problem for which the exit code is 1.
     #[arg(long, value_name = "SEVERITY", default_value = "warning")]
     fail_on: FailOn,
-    /// How many of the newest events to show (default: a table shows 8 and leaves out the events about problems; JSON
-    /// has all).
+    /// Explain each problem in full, with all its remedies and consequences, and show all facts about the cluster.
+    #[arg(long, short)]
+    verbose: bool,
+    /// How many of the newest events to show (default: 8 for a healthy cluster or with --verbose; all in JSON).
     #[arg(long, value_name = "COUNT")]
     events: Option<usize>,
     /// The output format.
@@ -38,6 +45,28 @@ pub(super) struct StatusArgs {
     cluster: ClusterFlags,
 }
 
+/// How much the table says.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Detail {
+    /// The summary of each problem.
+    Brief,
+    /// Also the numbered steps of a recovery, which scripts read from the table.
+    BriefWithSteps,
+    Full,
+}
+
+impl Detail {
+    fn choose(is_verbose: bool) -> Self {
+        if is_verbose {
+            Self::Full
+        } else if std::io::stdout().is_terminal() {
+            Self::Brief
+        } else {
+            Self::BriefWithSteps
+        }
+    }
+}
+
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum FailOn {
     Warning,
@@ -45,22 +74,19 @@ enum FailOn {
 }
 
 /// Prints the status. The exit code is 0 unless a problem is at least as severe as `--fail-on`.
-pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArgs) -> Result<ExitCode> {
-    let Survey { mut status, unknown } = kuorum_client::block_on(survey::survey(&cluster.resolve()?))?;
-
-    if let Some(count) = events {
-        status.events.truncate(count);
-    } else if output == OutputFormat::Table {
-        // Scripts search the table for a problem's name, and must not find one that has ended.
-        status.events.retain(|event| event.kind != "problem");
-        status.events.truncate(EVENTS_SHOWN);
-    }
+pub(super) fn execute(StatusArgs { fail_on, verbose, events, output, cluster }: StatusArgs) -> Result<ExitCode> {
+    let members = cluster.resolve()?;
+    let Survey { mut status, unknown } = kuorum_client::block_on(survey::survey(&members))?;
+    printed_commands::complete(&mut status, &members, output);
+    status.groups = group_by_cause(&status);
 
     match output {
-        OutputFormat::Json => output::json(&json::status_json(&status, &unknown)),
+        OutputFormat::Json => {
+            status.events.truncate(events.unwrap_or(usize::MAX));
+            output::json(&json::status_json(&status, &unknown));
+        }
         OutputFormat::Table => {
-            table::show_cluster(&status);
-            table::show_problems(&status.problems);
+            show_table(&mut status, Detail::choose(verbose), events);
             table::show_failed_endpoints(&unknown);
         }
     }
@@ -70,6 +96,24 @@ pub(super) fn execute(StatusArgs { fail_on, events, output, cluster }: StatusArg
         FailOn::Critical => Severity::Critical,
     };
     Ok(exit_code(status.health < failing_severity.into()))
+}
+
+/// Prints the members and the problems. The other facts and the events make way for any problem above a note.
+fn show_table(status: &mut ClusterStatusResponse, detail: Detail, event_count: Option<usize>) {
+    let has_room = detail == Detail::Full || status.health() == Severity::Ok;
+    match event_count {
+        Some(_) => status.events.retain(|event| !event.is_folded),
+        // Scripts search the table for a problem's name, and must not find one that has ended.
+        None => status.events.retain(|event| has_room && event.kind != "problem"),
+    }
+    status.events.truncate(event_count.unwrap_or(EVENTS_SHOWN));
+
+    table::show_members(status, detail);
+    table::show_facts(status, if has_room { Detail::Full } else { detail });
+    table::show_events(&status.events);
+    for line in problems::lines(&status.groups, detail) {
+        output::line(&line);
+    }
 }
 
 fn severity_text(severity: Severity) -> &'static str {
@@ -89,6 +133,11 @@ fn role(member: &MemberStatus) -> &'static str {
         MemberStatus { is_learner: true, .. } => "learner",
         _ => "follower",
     }
+}
+
+/// An older build sends its events without their sentences.
+fn event_sentence(event: &ClusterEvent) -> String {
+    if event.sentence.is_empty() { sentence_of(event) } else { event.sentence.clone() }
 }
 
 /// Returns the path of a problem's entry in the manual. The problem's alert has the same path as `runbook_url`.

@@ -5050,6 +5050,9 @@ pub struct ClusterStatusResponse {
     /// The plugins that a restore has switched off, and whose mode no operator has set since.
     #[prost(message, repeated, tag = "16")]
     pub switched_off: ::prost::alloc::vec::Vec<SwitchedOff>,
+    /// The same problems by cause, the worst first. Empty from older builds.
+    #[prost(message, repeated, tag = "17")]
+    pub groups: ::prost::alloc::vec::Vec<ProblemGroup>,
 }
 impl ::prost::Name for ClusterStatusResponse {
     const NAME: &'static str = "ClusterStatusResponse";
@@ -5075,6 +5078,9 @@ pub struct ClusterEvent {
     /// The event for people. Only in ClusterStatusResponse, and empty from older builds.
     #[prost(string, tag = "4")]
     pub sentence: ::prost::alloc::string::String,
+    /// Whether another event has the same problem on another member, or its cause. A list for people leaves this one out.
+    #[prost(bool, tag = "5")]
+    pub is_folded: bool,
 }
 impl ::prost::Name for ClusterEvent {
     const NAME: &'static str = "ClusterEvent";
@@ -5120,6 +5126,20 @@ pub struct Problem {
     /// A procedure that the advice refers to, in order.
     #[prost(string, repeated, tag = "6")]
     pub steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The summary of `text` and `advice`: what is wrong, without the member's name; one or two facts; and the next step.
+    /// Empty from older builds.
+    #[prost(string, tag = "7")]
+    pub headline: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "8")]
+    pub facts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "9")]
+    pub fix: ::prost::alloc::string::String,
+    /// When to take `steps`, and what they lose.
+    #[prost(string, tag = "10")]
+    pub steps_title: ::prost::alloc::string::String,
+    /// The plugin that the problem concerns, if any.
+    #[prost(string, tag = "11")]
+    pub plugin: ::prost::alloc::string::String,
 }
 impl ::prost::Name for Problem {
     const NAME: &'static str = "Problem";
@@ -5129,6 +5149,42 @@ impl ::prost::Name for Problem {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.Problem".into()
+    }
+}
+/// One cause: the same problem on all members that have it, and the problems that follow from it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ProblemGroup {
+    #[prost(enumeration = "Severity", tag = "1")]
+    pub severity: i32,
+    #[prost(string, tag = "2")]
+    pub code: ::prost::alloc::string::String,
+    /// Empty for a problem of the cluster.
+    #[prost(string, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names the members. It has at most 80 characters, together with "critical: ".
+    #[prost(string, tag = "4")]
+    pub headline: ::prost::alloc::string::String,
+    /// At most two.
+    #[prost(string, repeated, tag = "5")]
+    pub facts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The next step. Commands stand in backticks.
+    #[prost(string, tag = "6")]
+    pub fix: ::prost::alloc::string::String,
+    /// The cause, once for each member.
+    #[prost(message, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// None of them is more severe than the cause.
+    #[prost(message, repeated, tag = "8")]
+    pub consequences: ::prost::alloc::vec::Vec<Problem>,
+}
+impl ::prost::Name for ProblemGroup {
+    const NAME: &'static str = "ProblemGroup";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.ProblemGroup".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.ProblemGroup".into()
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6017,6 +6073,9 @@ pub struct IdentityResponse {
     /// Whether this member refuses most calls, as a learner or for a CORRUPT alarm.
     #[prost(bool, tag = "11")]
     pub refuses_calls: bool,
+    /// The worst cause, for the same callers as `problem`. Absent from older builds.
+    #[prost(message, optional, tag = "12")]
+    pub group: ::core::option::Option<ProblemGroup>,
 }
 impl ::prost::Name for IdentityResponse {
     const NAME: &'static str = "IdentityResponse";

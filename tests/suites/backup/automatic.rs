@@ -433,7 +433,8 @@ async fn backups_are_encrypted_for_whoever_has_the_secret_key() {
     check(Path::new(dir), &seen[5], &["--identity", identity, "--revision", "7"]).await;
 
     let endpoint = member.endpoint();
-    let warns = || kuorum(&["status", "--endpoints", &endpoint]).stdout.contains("does not encrypt its backups");
+    let warns =
+        || kuorum(&["status", "--verbose", "--endpoints", &endpoint]).stdout.contains("does not encrypt its backups");
     assert!(!warns());
     member.flags.retain(|flag| *flag != recipients);
     member.restart().await;

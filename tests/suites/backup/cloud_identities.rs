@@ -84,7 +84,7 @@ fn a_member_with_data_serves_while_instance_metadata_is_down() {
                 member.client().put("k", "v").await.unwrap();
             }
             assert!(member.log().contains("the instance role has no key"), "{}", member.log_tail());
-            let report = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+            let report = || run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out;
             eventually!(report().contains("check that the instance has an IAM role"), "{}", report());
 
             // A new member has nothing to serve, so its operator learns of the mistake at once.

@@ -121,7 +121,7 @@ async fn a_restore_and_a_forced_start_renew_the_id_that_every_command_prints() {
     assert_eq!(history_id(&member), ids[2], "a flag that is left behind keeps the ID");
     assert_eq!(histories(&target.list()), ids);
     assert_eq!(histories(&list(&member)).last().unwrap(), &ids[2]);
-    let printed_status = kuorum(&["status", "--endpoints", &member.endpoint()]).stdout;
+    let printed_status = kuorum(&["status", "--verbose", "--endpoints", &member.endpoint()]).stdout;
     assert!(printed_status.contains(&ids[2]), "{printed_status}");
     let printed_list = done(kuorum(&["backup", "list", target.dir.to_str().unwrap()]));
     for (number, id) in ids.iter().enumerate() {

@@ -91,7 +91,7 @@ async fn an_old_backup_is_missed_even_by_a_member_that_never_saw_it() {
     take_full(&cluster, absent).await;
     let endpoints = format!("--endpoints={}", member.endpoint());
     assert!(kuorum(&["plugin", "list", &endpoints]).out.contains("backups lost"));
-    assert!(run_with(&[], &["status", &endpoints]).out.contains("has lost backups"));
+    assert!(run_with(&[], &["status", "--verbose", &endpoints]).out.contains("has lost backups"));
     backups(&cluster.members[taker], &["now", "--accept-loss"]);
     eventually!(every = POLL, reports(0), "timeout until the report ends on all members");
 }

@@ -200,7 +200,7 @@ async fn a_missing_disk_gets_no_piece_and_is_no_backup_after_a_restart() {
     fs::remove_dir_all(&target.dir).and_then(|()| fs::write(&target.dir, "")).unwrap();
     member.start_ready().await;
     eventually!(every = POLL, status(&member)["unsaved_age_ms"].as_u64() > Some(1_000), "{}", member.log_tail());
-    let shown = kuorum(&["status", "--endpoints", &member.endpoint()]).stdout;
+    let shown = kuorum(&["status", "--verbose", "--endpoints", &member.endpoint()]).stdout;
     for fact in ["last backup:", "last verified backup:", "backup lag:"] {
         assert!(shown.lines().any(|line| line.starts_with(fact) && line.ends_with(" unknown")), "{fact}\n{shown}");
     }

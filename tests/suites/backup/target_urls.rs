@@ -207,7 +207,7 @@ async fn status_says_which_target_is_in_force_and_each_gets_a_backup_at_once() {
     let flags = ["--backup-to", own_path, &format!("--plugin-dirs=archive={}", archive.path().display())];
     let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
     let member = &cluster.members[0];
-    let line = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+    let line = || run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out;
     let has_backup = |dir: &std::path::Path| run_with(&[], &["backup", "verify", dir.to_str().unwrap()]).code == 0;
     eventually!(has_backup(own.path()), "{}", member.log_tail());
     assert!(line().contains(&format!("{own_path} (named by --backup-to)")), "{}", line());

@@ -40,7 +40,7 @@ async fn status_with(member: &Member, flags: &[&str], words: &str) -> String {
     let mut said;
     eventually!(
         {
-            let printed = run_with(&[], &[&["status", "--endpoints", &member.endpoint()], flags].concat());
+            let printed = run_with(&[], &[&["status", "--verbose", "--endpoints", &member.endpoint()], flags].concat());
             said = printed.out + &printed.err;
             said.contains(words)
         },

@@ -72,7 +72,7 @@ async fn status_names_each_fault_and_works_without_a_quorum() {
     let down = status["members"].as_array().unwrap().iter().find(|member| member["role"] == "unreachable").unwrap();
     assert_eq!((code, &down["name"], &down["lag"]), (1, &json!(cluster.members[follower].name), &Value::Null));
     let table = run(&cluster.members[leader], None, &["status", "--fail-on", "critical"]);
-    assert!(table.code == 0 && table.out.contains("to do: start it"), "{}", table.out);
+    assert!(table.code == 0 && table.out.contains("  fix: start n"), "{}", table.out);
 
     let shows_history = |words: &[&str]| run(&cluster.members[leader], None, words).out.contains("is unreachable, or");
     kuorum_tests::eventually!(shows_history(&["status", "--events", "100"]), "the problem has no event");
@@ -134,9 +134,10 @@ async fn a_shared_certificate_gets_one_warning_in_the_last_fifth_of_its_lifetime
     let old = of_a_day("old", 72_000);
     certificates::replace(&secured.member.certificate, &[&old.certificate]);
     certificates::replace(&secured.member.key, &[&old.key]);
-    let line = "members n1, n2, n3: their client port's and peer port's certificate (CN=old) expires within a day";
+    let line = "warning: a certificate expires soon (members n1, n2, n3)\n  the client port's and peer port's \
+        certificate (CN=old) expires within a day";
     kuorum_tests::eventually!(status().contains(line), "the members share no warning");
-    assert_eq!(status().matches("expires").count(), 1);
+    assert_eq!(status().matches("a certificate expires").count(), 1);
 }
 
 #[tokio::test]

@@ -78,7 +78,7 @@ async fn a_lost_majority_is_explained_without_a_login_and_after_a_restart() {
     assert!(says(&lost["text"], "n1, n3 run without data") && says(&lost["advice"], "continue with n2"), "{lost}");
     assert!(status["members"][1]["last_index"].as_u64() > Some(6) && problem(&status, "member-unreachable").is_none());
 
-    let table = run_with(&root, &["status", &all]);
+    let table = run_with(&root, &["status", "--verbose", &all]);
     let copy =
         format!("2. keep a copy of the data of n2; on its machine: `cp -a {}", cluster.members[1].data_dir().display());
     assert!(table.code == 1 && table.out.contains(&copy) && table.out.contains("LAST INDEX"), "{}", table.out);

@@ -60,7 +60,7 @@ async fn a_script_that_throws_needs_force_keeps_the_history_and_is_seen_from_eve
 }
 
 fn status_of(member: &Member) -> String {
-    run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
+    run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ const ENDED_WITHIN: Duration = Duration::from_secs(60);
 const FORCE: &str = "--force-new-cluster";
 
 pub(crate) fn status(member: &Member) -> String {
-    run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
+    run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out
 }
 
 pub(crate) fn copy_of(member: &Member) -> PathBuf {

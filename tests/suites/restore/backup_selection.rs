@@ -133,7 +133,7 @@ async fn a_new_key_alone_opens_the_newest_state() {
 async fn status_names_a_backup_that_has_failed_a_verification() {
     let target = Target::new();
     let member = target.member(&["--backup-tail-interval=0"]).await;
-    let status = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+    let status = || run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out;
     member.wait_for_log("verified backup");
     let file = target.files("-full").pop().unwrap();
     target.corrupt_newest("-full");

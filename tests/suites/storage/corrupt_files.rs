@@ -109,7 +109,7 @@ fn start_with_new_log(member: &mut Member) {
 }
 
 fn status(member: &Member) -> String {
-    run_with(&[], &["status", "--endpoints", &member.endpoint()]).out
+    run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out
 }
 
 /// Whether the log complains of this file. A missing value file or manifest is known only by its directory.

@@ -174,7 +174,7 @@ async fn a_flipped_byte_in_the_store_is_reported_and_never_served() {
             path.display()
         );
         if is_value && !is_whole && member.is_running() {
-            let status = run_with(&[], &["status", "--endpoints", &member.endpoint()]);
+            let status = run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]);
             assert!(status.code == 1 && status.out.contains("has corrupt data"), "{status:?}");
         }
         member.kill();

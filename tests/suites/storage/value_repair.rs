@@ -475,7 +475,7 @@ async fn a_lone_member_keeps_all_that_is_intact() {
     eventually!(!is_ok(member, "/readyz/data_corruption"), "timeout until it is not ready");
     assert!(is_ok(member, "/health") && is_ok(member, "/livez"));
     eventually!(metrics(member).contains("kuorum_disk_damaged_values 3\n"), "a corrupt value is not counted");
-    let status = || run_with(&[], &["status", "--endpoints", &member.endpoint()]).out;
+    let status = || run_with(&[], &["status", "--verbose", "--endpoints", &member.endpoint()]).out;
     eventually!(
         ["k000", "k001", "k002"].iter().all(|key| status().contains(key) && member.log().contains(key)),
         "a corrupt key is not named"

@@ -29,6 +29,12 @@ impl<'a> ClusterCall<'a> {
         let (command, endpoints) = line.rsplit_once(" --endpoints=")?;
         Some(Self { command, endpoints, is_etcdctl: command.starts_with("etcdctl ") })
     }
+
+    /// Returns true if the command does the same on whichever member serves it. Any other command is for its endpoints.
+    pub fn is_for_any_member(&self) -> bool {
+        let for_any = ["kuorum quota ", "kuorum plugin ", "kuorum top", "kuorum upgrade "];
+        for_any.iter().any(|start| self.command.starts_with(start))
+    }
 }
 
 /// Paths and URLs are texts, since most come from another member's report.

@@ -17,6 +17,9 @@ use crate::units::seconds;
 use crate::usage::{UsageError, redact};
 use crate::{block_on, help, output, path_variable};
 
+/// The endpoint of `kuorum` and of etcdctl, unless a flag or a variable names another.
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
 #[derive(Args, Debug)]
 pub struct TlsFlags {
     /// Use TLS, and trust these CAs (default: KUORUM_CACERT, or the system's CAs).
@@ -69,7 +72,7 @@ pub fn endpoints(flag: Option<&str>) -> String {
     if named.is_none() && variable("ETCDCTL_ENDPOINTS").is_some_and(|value| !value.ends_with("127.0.0.1:2379")) {
         output::say("warning: kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
     }
-    named.unwrap_or_else(|| "127.0.0.1:2379".to_owned())
+    named.unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned())
 }
 
 /// Checks that an endpoint is `host:port`, an HTTP or HTTPS URL without a path, or the URL of a Unix socket.

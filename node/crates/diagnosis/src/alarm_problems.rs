@@ -5,11 +5,12 @@
 
 use kuorum_base::command::Command;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};
-use kuorum_proto::kuorum::v1::{ClusterAlarm, ClusterStatusResponse, MemberStatus, Problem};
+use kuorum_proto::kuorum::v1::{ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem};
 use kuorum_state::alarm::LOW_DISKS;
 
 use crate::codes::{ProblemCode, on_member, problem};
 use crate::remedies::{MIB, Remedies};
+use crate::space_remedies::usage_fact;
 
 /// etcd's names of its alarms.
 pub(crate) const NO_SPACE: &str = "NOSPACE";
@@ -25,7 +26,8 @@ pub(crate) fn find(remedies: &Remedies<'_>) -> Vec<Problem> {
     }
     if let Some(reason) = &remedies.status.quota_warning {
         let text = format!("the quota plugin warns: {reason}");
-        problems.push(problem(Warning, ProblemCode::QuotaWarning, text, quota_plugin_advice(remedies)));
+        let found = problem(Warning, ProblemCode::QuotaWarning, text, quota_plugin_advice(remedies));
+        problems.push(found.summary("the quota plugin warns of low space", &[reason], quota_plugin_fix(remedies)));
     }
     problems
 }
@@ -40,6 +42,12 @@ pub(crate) fn has_quota_alarm(status: &ClusterStatusResponse) -> bool {
     space_alarms.any(|alarm| alarm.member_id != QUOTA_PLUGIN && alarm.member_id != LOW_DISKS)
 }
 
+/// Returns true if NOSPACE is raised only because disks are nearly full.
+pub(crate) fn has_only_disk_alarm(status: &ClusterStatusResponse) -> bool {
+    let mut space_alarms = status.alarms.iter().filter(|alarm| alarm.alarm == NO_SPACE);
+    space_alarms.all(|alarm| alarm.member_id == LOW_DISKS)
+}
+
 /// Returns the critical problem for one alarm. It names the member that raised the alarm, if a member did.
 fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     let member = remedies.status.members.iter().find(|member| member.id == alarm.member_id);
@@ -48,26 +56,29 @@ fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     let found = match (alarm.alarm.as_str(), alarm.member_id) {
         (NO_SPACE, QUOTA_PLUGIN) => {
             let text = format!("{raised}: a quota plugin has stopped puts");
-            problem(Critical, ProblemCode::AlarmNoSpace, text, quota_plugin_advice(remedies))
+            let usage = remedies.fullest_report().map(usage_fact).unwrap_or_default();
+            let found = problem(Critical, ProblemCode::AlarmNoSpace, text, quota_plugin_advice(remedies));
+            found.summary("the quota plugin refuses writes for lack of space", &[&usage], quota_plugin_fix(remedies))
         }
         (NO_SPACE, LOW_DISKS) => {
             let text = format!("{raised}: puts are refused, since disks are nearly full");
-            problem(Critical, ProblemCode::AlarmNoSpace, text, low_disks_advice(remedies.status))
+            let needs = disk_needs(remedies.status);
+            let found = problem(Critical, ProblemCode::AlarmNoSpace, text, low_disks_advice(&needs));
+            let fix = "free disk space; the alarm NOSPACE then clears itself";
+            found.summary("disks are nearly full, and writes are refused", &[&needs.join("; ")], fix)
         }
-        (NO_SPACE, _) => {
-            let mut text = format!("{raised}: puts are refused");
-            if let Some(report) = remedies.fullest_report() {
-                text += &format!("; {}", remedies.describe_store_usage(report));
-            }
-            problem(Critical, ProblemCode::AlarmNoSpace, text, full_quota_advice(remedies))
-        }
+        (NO_SPACE, _) => describe_full_store(remedies, &raised),
         (CORRUPT, _) => {
             let text = format!("{raised}: the members' data differ, and writes are refused");
-            problem(Critical, ProblemCode::AlarmCorrupt, text, corrupt_alarm_advice(remedies, member))
+            let advice = corrupt_alarm_advice(remedies, member);
+            let found = problem(Critical, ProblemCode::AlarmCorrupt, text, &advice);
+            found.summary("the members' data differ, and writes are refused", &[&raised], advice)
         }
         _ => {
             let text = format!("{raised}: health checks fail");
-            problem(Critical, ProblemCode::OtherAlarm, text, remedies.if_writes_commit(disarm_advice(remedies)))
+            let advice = remedies.if_writes_commit(disarm_advice(remedies));
+            let found = problem(Critical, ProblemCode::OtherAlarm, text, &advice);
+            found.summary("an unknown alarm is raised, and health checks fail", &[&raised], advice)
         }
     };
 
@@ -77,10 +88,40 @@ fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     }
 }
 
+/// Returns the problem for the alarm of a store that has reached its quota. `raised` names the alarm.
+fn describe_full_store(remedies: &Remedies<'_>, raised: &str) -> Problem {
+    let mut text = format!("{raised}: puts are refused");
+    let mut usage = String::new();
+    if let Some(report) = remedies.fullest_report() {
+        text += &format!("; {}", remedies.describe_store_usage(report));
+        usage = usage_fact(report);
+    }
+
+    let (headline, fix) = match remedies.free_quota_fix() {
+        Some(fix) => ("the store is full, and writes are refused", fix),
+        None => ("a leftover NOSPACE alarm refuses writes", disarm_advice(remedies)),
+    };
+    let found = problem(Critical, ProblemCode::AlarmNoSpace, text, full_quota_advice(remedies));
+    found.summary(headline, &[&usage], remedies.if_writes_commit(fix))
+}
+
+fn is_mostly_history(report: &MemberReport) -> bool {
+    report.history_bytes > Some(report.in_use_bytes / 2)
+}
+
+/// Returns the next step after a quota plugin has warned, or has stopped puts.
+fn quota_plugin_fix(remedies: &Remedies<'_>) -> String {
+    let fix = match remedies.fullest_report() {
+        Some(report) if is_mostly_history(report) => remedies.history_fix(report),
+        Some(_) | None => format!("delete keys that you do not need; {} shows which", remedies.command(Command::Top)),
+    };
+    remedies.if_writes_commit(fix)
+}
+
 /// Says how to free space after a quota plugin has warned, or has stopped puts.
 fn quota_plugin_advice(remedies: &Remedies<'_>) -> String {
     let remedy = match remedies.fullest_report() {
-        Some(report) if report.history_bytes > Some(report.in_use_bytes / 2) => {
+        Some(report) if is_mostly_history(report) => {
             format!("most of the store is history, so {}", remedies.history_advice(report))
         }
         Some(_) | None => {
@@ -93,14 +134,22 @@ fn quota_plugin_advice(remedies: &Remedies<'_>) -> String {
 }
 
 /// Says how much disk space each member needs before the alarm clears.
-fn low_disks_advice(status: &ClusterStatusResponse) -> String {
-    let mut advice = "free disk space, or follow \"Recover from a full disk\" in the manual;".to_owned();
+fn disk_needs(status: &ClusterStatusResponse) -> Vec<String> {
+    let mut needs = Vec::new();
     for member in &status.members {
         if let Some(report) = &member.report
             && report.disk_lacking_bytes > 0
         {
-            advice += &format!(" {} needs {} MiB more;", member.name, report.disk_lacking_bytes.div_ceil(MIB));
+            needs.push(format!("{} needs {} MiB more", member.name, report.disk_lacking_bytes.div_ceil(MIB)));
         }
+    }
+    needs
+}
+
+fn low_disks_advice(needs: &[String]) -> String {
+    let mut advice = "free disk space, or follow \"Recover from a full disk\" in the manual;".to_owned();
+    for need in needs {
+        advice += &format!(" {need};");
     }
     advice + " the alarm then clears itself"
 }

@@ -11,6 +11,7 @@ use kuorum_proto::kuorum::v1::{
 use kuorum_state::cluster::{ClusterId, Member, MemberId};
 
 use crate::codes::ProblemCode;
+use crate::groups::group_by_cause;
 use crate::quorum::member_serves_reads;
 use crate::timeline::merge_events;
 use crate::{backup_lag, backup_targets, problems, states};
@@ -87,7 +88,7 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
 
     status.problems = problems::find(&status, &observation.endpoint, &[]);
     backup_lag::name_target_that_is_off(&mut status.problems, &policies_off);
-    set_health(&mut status);
+    conclude(&mut status);
     status
 }
 
@@ -111,8 +112,9 @@ pub fn assess_states(states: &[MemberState], now_ms: u64) -> ClusterStatusRespon
     status
 }
 
-/// Adds the states that a client got directly from the members. If they say more than the serving member knew, finds
-/// the problems again. `endpoint` is the operator's URL of the serving member, or empty.
+/// Adds the states that a client got directly from the members. If they say more than the serving member knew, or if
+/// that member's build has no summaries, finds the problems again. `endpoint` is the operator's URL of the serving
+/// member, or empty.
 pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, states: &[MemberState]) {
     let members_before = status.members.clone();
     let outsiders = states::merge(status, states);
@@ -120,7 +122,8 @@ pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, states: &[Me
     for member in &mut status.members {
         states::copy_settings_from_state(member);
     }
-    if outsiders.is_empty() && status.members == members_before {
+    let has_summaries = status.problems.iter().all(|problem| !problem.headline.is_empty());
+    if has_summaries && outsiders.is_empty() && status.members == members_before {
         return;
     }
 
@@ -134,7 +137,7 @@ pub fn reassess(status: &mut ClusterStatusResponse, endpoint: &str, states: &[Me
     problems.sort_by_key(|problem| Reverse(problem.severity));
 
     status.problems = problems;
-    set_health(status);
+    conclude(status);
 }
 
 /// Returns the status of a member of which only its entry in the member list is known.
@@ -180,8 +183,10 @@ fn reports(members: &[MemberStatus]) -> impl Iterator<Item = &MemberReport> {
     members.iter().filter_map(|member| member.report.as_ref())
 }
 
-/// Sets the health to the severity of the first problem, which is the worst. A note leaves the cluster healthy.
-fn set_health(status: &mut ClusterStatusResponse) {
+/// Groups the problems, and sets the health to the severity of the first, which is the worst. A note leaves the cluster
+/// healthy.
+fn conclude(status: &mut ClusterStatusResponse) {
+    status.groups = group_by_cause(status);
     let health = match status.problems.first().map(|problem| problem.severity()) {
         None | Some(Severity::Note) => Severity::Ok,
         Some(worst) => worst,

@@ -15,6 +15,9 @@ use crate::quorum::member_serves_reads;
 use crate::remedies::{Remedies, has_kind};
 use crate::state_json::state_of;
 
+/// The next step for a backup target that does not work.
+pub(crate) const CHECK_TARGET: &str = "check that the backup target is mounted or reachable, and writable";
+
 /// Returns the age of the oldest write that no backup has, from the ages that the members report. 0 means that all
 /// writes are backed up, and `None` that no member reports an age.
 pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
@@ -75,7 +78,9 @@ fn find_tail_failures(remedies: &Remedies<'_>) -> Vec<Problem> {
         let text = format!("has a problem with the backup tail: {}", report.tail_trouble);
         let list = remedies.command_at([member], Command::Backup(BackupAction::List));
         let advice = format!("check the backup target; {list} shows how far the backups reach");
-        problems.push(on_member(&member.name, problem(Warning, ProblemCode::BackupTail, text, advice)));
+        let found = problem(Warning, ProblemCode::BackupTail, text, advice);
+        let found = found.summary("the newest writes do not reach the backups", &[&report.tail_trouble], CHECK_TARGET);
+        problems.push(on_member(&member.name, found));
     }
     problems
 }
@@ -94,11 +99,14 @@ fn find_missing_targets(status: &ClusterStatusResponse) -> Vec<Problem> {
             let text = "has --backup-tail-interval, but no backup target";
             let advice =
                 "start the member with --backup-to, or activate a backup-target plugin (a restore turns that off)";
-            problems.push(on_member(&member.name, problem(Warning, ProblemCode::BackupTail, text, advice)));
+            let found = problem(Warning, ProblemCode::BackupTail, text, advice);
+            let found = found.summary("--backup-tail-interval has no backup target", &[], advice);
+            problems.push(on_member(&member.name, found));
         } else if has_any_target(status) {
             let text = "has no backup target, so it can't take over the backups";
             let advice = "start it with the other members' flags and credentials for backups";
-            problems.push(on_member(&member.name, problem(Note, ProblemCode::BackupPartial, text, advice)));
+            let found = problem(Note, ProblemCode::BackupPartial, text, advice);
+            problems.push(on_member(&member.name, found.summary("no backup target is set", &[], advice)));
         }
     }
     problems
@@ -115,7 +123,8 @@ fn find_missing_tail_flags(status: &ClusterStatusResponse) -> Vec<Problem> {
         if !has_tail(member) {
             let text = "runs without --backup-tail-interval, so it can't take over the backup tail";
             let advice = "start every member with --backup-tail-interval";
-            problems.push(on_member(&member.name, problem(Note, ProblemCode::BackupTail, text, advice)));
+            let found = problem(Note, ProblemCode::BackupTail, text, advice);
+            problems.push(on_member(&member.name, found.summary("the backup tail is off", &[], advice)));
         }
     }
     problems
@@ -134,10 +143,13 @@ fn find_excess_lag(remedies: &Remedies<'_>) -> Option<Problem> {
         return None;
     }
 
-    let text = format!("the backups are behind: no backup has the writes of the last {} s", age_ms / 1_000);
+    let headline = "the backups are behind";
+    let fact = format!("no backup has the writes of the last {} s", age_ms / 1_000);
     let members_with_target = backup_reports(status).map(|(member, _)| member);
     let backup_now = remedies.command_at(members_with_target, Command::Backup(BackupAction::Now));
-    Some(problem(Warning, ProblemCode::BackupBehind, text, format!("check the backup target, then run {backup_now}")))
+    let advice = format!("check the backup target, then run {backup_now}");
+    let found = problem(Warning, ProblemCode::BackupBehind, format!("{headline}: {fact}"), &advice);
+    Some(found.summary(headline, &[&fact], advice))
 }
 
 /// Rewords the note `no-backups` if a backup-target plugin is loaded but off, as a restore leaves it.
@@ -148,6 +160,8 @@ pub(crate) fn name_target_that_is_off(problems: &mut [Problem], policies_off: &[
         if ProblemCode::of(note) == Some(ProblemCode::NoBackups) {
             note.text += &format!(", since its backup target {} is off", target.name);
             note.advice = "activate that plugin, unless this cluster is a test restore".to_owned();
+            note.facts = vec![format!("its backup target, the plugin {}, is off", target.name)];
+            note.fix.clone_from(&note.advice);
         }
     }
 }

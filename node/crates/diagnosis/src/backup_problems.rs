@@ -86,11 +86,18 @@ impl MemberBackups<'_> {
             let text = format!("does not follow the backup schedule: {cause}");
             let list = self.remedies.command(Command::PluginList);
             let advice = format!("{list} says why; until the plugin works again, the flags schedule the backups");
-            return Some(problem(Warning, ProblemCode::BackupFailed, text, advice));
+            let found = problem(Warning, ProblemCode::BackupFailed, text, advice);
+            return Some(found.summary("the backup schedule plugin fails", &[cause], format!("see why with {list}")));
         }
 
-        let advice = format!("check the backup target, then run {}", self.command(BackupAction::Now));
-        Some(problem(Warning, ProblemCode::BackupFailed, format!("takes no new backup: {cause}"), advice))
+        let backup_now = self.command(BackupAction::Now);
+        let advice = format!("check the backup target, then run {backup_now}");
+        let found = problem(Warning, ProblemCode::BackupFailed, format!("takes no new backup: {cause}"), advice);
+        Some(found.summary(
+            "backups fail",
+            &[cause],
+            format!("mount or repair the backup target, then run {backup_now}"),
+        ))
     }
 
     /// Finds that backups have disappeared from the target.
@@ -106,7 +113,9 @@ impl MemberBackups<'_> {
             let accept = self.command(BackupAction::AcceptLoss);
             advice += &format!("; only if the backups are gone for good, run {accept}");
         }
-        Some(problem(Warning, ProblemCode::BackupLost, format!("has lost backups: {loss}"), advice))
+        let fix = format!("check that the target is mounted; {list} shows what is left");
+        let found = problem(Warning, ProblemCode::BackupLost, format!("has lost backups: {loss}"), advice);
+        Some(found.summary("backups are missing from the target", &[loss], fix))
     }
 
     /// Finds that the backups have writes that the cluster does not have.
@@ -121,7 +130,10 @@ impl MemberBackups<'_> {
              once you need none of them, run {}",
             self.command(BackupAction::AcceptLoss)
         );
-        Some(problem(Warning, ProblemCode::BackupAhead, text, advice))
+        let fact = format!("they reach revision {revision}; the cluster was forced, rolled back, restored or copied");
+        let fix = format!("put those writes back: follow \"backup-ahead\" in the manual with --cluster={branch:x}");
+        let found = problem(Warning, ProblemCode::BackupAhead, text, advice);
+        Some(found.summary("the backups have writes that the cluster lacks", &[&fact], fix))
     }
 
     /// Finds that some revisions between the oldest and the newest backup can't be restored.
@@ -132,7 +144,8 @@ impl MemberBackups<'_> {
 
         let text = "lists backups with a gap: some past revisions can't be restored";
         let advice = format!("{} shows which revisions", self.command(BackupAction::List));
-        Some(problem(Note, ProblemCode::BackupGap, text, advice))
+        let found = problem(Note, ProblemCode::BackupGap, text, &advice);
+        Some(found.summary("the backups have a gap", &["some past revisions can't be restored"], advice))
     }
 
     /// Finds that the member does not encrypt its backups for a key that another member uses, or not at all although
@@ -154,7 +167,10 @@ impl MemberBackups<'_> {
             None => return None,
         };
         let advice = "give all members the same --backup-recipients; existing backups stay as they are";
-        Some(problem(severity, ProblemCode::BackupRecipients, text, advice))
+        let headline = if severity == Warning { "backups are not encrypted" } else { "backups lack a recipient" };
+        let fix = "give all members the same --backup-recipients";
+        let found = problem(severity, ProblemCode::BackupRecipients, &text, advice);
+        Some(found.summary(headline, &[&format!("the member {text}")], fix))
     }
 
     /// Finds that the present recipients can't decrypt the backups that a restore would need.
@@ -166,7 +182,8 @@ impl MemberBackups<'_> {
 
         let full = self.command(BackupAction::Full);
         let advice = format!("run {full}, which takes a full backup that the present keys can decrypt");
-        Some(problem(Note, ProblemCode::BackupRecipients, text, advice))
+        let found = problem(Note, ProblemCode::BackupRecipients, text, advice);
+        Some(found.summary("the present keys may not open the backups", &[text], format!("run {full}")))
     }
 
     /// Finds corrupt backups in the target.
@@ -175,7 +192,9 @@ impl MemberBackups<'_> {
         let count = self.report.corrupt.len();
         let text = format!("has found corrupt backups in its target, {count} in all, such as {newest}");
         let advice = "check the target's storage; a restore skips those backups, and this note ends when they expire";
-        Some(problem(Note, ProblemCode::BackupCorrupt, text, advice))
+        let fact = format!("{count} in all, such as {newest}; a restore skips them");
+        let found = problem(Note, ProblemCode::BackupCorrupt, text, advice);
+        Some(found.summary("some backups are corrupt", &[&fact], "check the storage of the backup target"))
     }
 
     /// Finds that the newest backups could not be verified, which does not prove them corrupt.
@@ -189,12 +208,14 @@ impl MemberBackups<'_> {
             let text =
                 format!("has been unable to read the newest backups for an hour, so a restore may fail: {cause}");
             let advice = "check the target, and the member's permission to read it";
-            return Some(problem(Warning, ProblemCode::BackupUnverified, text, advice));
+            let found = problem(Warning, ProblemCode::BackupUnverified, text, advice);
+            return Some(found.summary("backups can't be read, so a restore may fail", &[cause], advice));
         }
 
         let text = format!("could not verify the newest backups, but they are not proven corrupt: {cause}");
         let advice = "backups go on, and the member tries again; `kuorum backup verify` checks them from any machine";
-        Some(problem(Note, ProblemCode::BackupUnverified, text, advice))
+        let found = problem(Note, ProblemCode::BackupUnverified, text, advice);
+        Some(found.summary("the newest backups could not be verified", &[cause], "wait for the member's next attempt"))
     }
 
     /// Finds that the target is a directory inside the member's data directory.
@@ -205,7 +226,8 @@ impl MemberBackups<'_> {
 
         let text = "keeps its backups inside its data directory, so both would be lost together";
         let advice = "set --backup-to to a bucket, or to a directory on another disk";
-        Some(problem(Note, ProblemCode::BackupInDataDir, text, advice))
+        let found = problem(Note, ProblemCode::BackupInDataDir, text, advice);
+        Some(found.summary("the backups are inside the data directory", &[], advice))
     }
 
     /// Finds that the target refuses to delete expired backups.
@@ -217,7 +239,10 @@ impl MemberBackups<'_> {
 
         let advice = "unless the backups are locked on purpose, allow the member to delete in the target; the member \
             tries again within an hour";
-        Some(problem(Note, ProblemCode::BackupUndeleted, format!("can't delete expired backups: {cause}"), advice))
+        let fix = "unless the backups are locked on purpose, allow the member to delete in the target";
+        let found =
+            problem(Note, ProblemCode::BackupUndeleted, format!("can't delete expired backups: {cause}"), advice);
+        Some(found.summary("expired backups can't be deleted", &[cause], fix))
     }
 
     /// Finds that a former target could not be marked as replaced.
@@ -234,7 +259,9 @@ impl MemberBackups<'_> {
         let give_up = self.command(BackupAction::AcceptLoss);
         let advice =
             format!("make that target reachable, and run {retry}; if nobody will restore from it, run {give_up}");
-        Some(problem(Note, ProblemCode::BackupUnmarked, text, advice))
+        let fix = format!("make that target reachable, and run {retry}");
+        let found = problem(Note, ProblemCode::BackupUnmarked, text, advice);
+        Some(found.summary("a former backup target is not marked as replaced", &[cause], fix))
     }
 
     /// Finds backups that stay for a while after a change of the schedule. A mass deletion is a problem of its own.
@@ -247,7 +274,9 @@ impl MemberBackups<'_> {
 
         let text = format!("holds {count} backups that an earlier schedule kept, and the present one would delete");
         let advice = format!("to delete them now, run {}", self.command(BackupAction::AcceptRetention));
-        Some(problem(Note, ProblemCode::BackupHeld, text, self.remedies.if_writes_commit(advice)))
+        let fact = format!("the present schedule would delete {count} of them");
+        let found = problem(Note, ProblemCode::BackupHeld, text, self.remedies.if_writes_commit(advice));
+        Some(found.summary("backups of the earlier schedule are held", &[&fact], "wait; they expire by themselves"))
     }
 }
 
@@ -273,7 +302,10 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
             "keep the cluster running, and compare its keys with those backups, as \"earlier-history\" in the manual \
              shows; if nothing is missing, run {accept}"
         );
-        return Some(problem(Warning, ProblemCode::EarlierHistory, text, advice));
+        let fact = format!("the backups of the history {history:x} reach revision {}", earlier.revision);
+        let fix = "compare them with the cluster's keys: follow \"earlier-history\" in the manual";
+        let found = problem(Warning, ProblemCode::EarlierHistory, text, advice);
+        return Some(found.summary("the target has backups that may be of another cluster", &[&fact], fix));
     }
 
     let text = format!(
@@ -299,7 +331,10 @@ fn find_earlier_history(remedies: &Remedies<'_>) -> Option<Problem> {
          --notify-clients to their flags, and start them with {flags}; only if the new cluster is intended, run \
          {accept}"
     );
-    Some(problem(Critical, ProblemCode::EarlierHistory, text, advice))
+    let fact = format!("the cluster is at revision {revision}, but its backups reach revision {}", earlier.revision);
+    let fix = "stop the clients, and mount the members' data volumes; if those are lost, restore the backups";
+    let found = problem(Critical, ProblemCode::EarlierHistory, text, advice);
+    Some(found.summary("the cluster started empty, and its data is only in the backups", &[&fact], fix))
 }
 
 /// Returns one warning if any member has seen another cluster write to its target.
@@ -318,7 +353,10 @@ fn find_shared_target(remedies: &Remedies<'_>) -> Option<Problem> {
         "stop the cluster that should not run, or give it a --backup-to of its own; if this cluster is the one to \
          keep, then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
     );
-    Some(problem(Warning, ProblemCode::BackupShared, text, advice))
+    let fact = "clients may be using both, and a restore can't choose between them";
+    let fix = format!("stop the other cluster, then run {accept}");
+    let found = problem(Warning, ProblemCode::BackupShared, text, advice);
+    Some(found.summary("another cluster writes to the same backup target", &[fact], fix))
 }
 
 /// Returns a warning if a mass deletion of backups waits. Members that share a target all hold the same one, so only
@@ -329,12 +367,9 @@ fn find_mass_deletion(remedies: &Remedies<'_>) -> Option<Problem> {
     let (member, mass) = held.min_by_key(|(_, mass)| mass.at_ms)?;
 
     let schedule = if mass.plugin.is_empty() { "--backup-keep" } else { &mass.plugin };
-    let text = format!(
-        "{schedule} will delete {} backups ({} full) at {}; a mass deletion waits for a day, so that you can stop it",
-        mass.backups,
-        mass.full_backups,
-        date::text(mass.at_ms)
-    );
+    let at = date::text(mass.at_ms);
+    let fact = format!("{schedule} will delete {} backups ({} full) at {at}", mass.backups, mass.full_backups);
+    let text = format!("{fact}; a mass deletion waits for a day, so that you can stop it");
 
     let plugin_command = |action| remedies.command(Command::Plugin { action, name: &mass.plugin });
     let stop = if mass.plugin.is_empty() {
@@ -348,7 +383,8 @@ fn find_mass_deletion(remedies: &Remedies<'_>) -> Option<Problem> {
     };
     let accept = remedies.command_at([member], Command::Backup(BackupAction::AcceptRetention));
     let advice = format!("to keep the backups, {stop}; to delete them now, run {accept}");
-    Some(problem(Warning, ProblemCode::BackupDeletion, text, advice))
+    let found = problem(Warning, ProblemCode::BackupDeletion, text, advice);
+    Some(found.summary("the schedule is about to delete many backups", &[&fact], format!("to keep them, {stop}")))
 }
 
 /// Returns a note if the voters do not all use the same target.
@@ -363,7 +399,9 @@ fn find_different_targets(status: &ClusterStatusResponse) -> Option<Problem> {
     let text = format!("the members back up to different targets: {}", uses.join(", "));
     let advice = "give all members the same --backup-to, a bucket or a shared directory; a restore reads only one \
         target, and a target gets no backups while its members are down";
-    Some(problem(Note, ProblemCode::BackupTargetsDiffer, text, advice))
+    let fix = "give all members the same --backup-to, a bucket or a shared directory";
+    let found = problem(Note, ProblemCode::BackupTargetsDiffer, text, advice);
+    Some(found.summary("the members back up to different targets", &[&uses.join(", ")], fix))
 }
 
 /// Returns a problem if backups are off, if there is no backup yet, or if the last one is too old.
@@ -375,7 +413,8 @@ fn find_missing_or_old_backup(remedies: &Remedies<'_>) -> Option<Problem> {
             return None;
         }
         let advice = "start the members with --backup-to and a URL such as s3://BUCKET/PREFIX, or a directory";
-        return Some(problem(Note, ProblemCode::NoBackups, "the cluster takes no backups", advice));
+        let text = "the cluster takes no backups";
+        return Some(problem(Note, ProblemCode::NoBackups, text, advice).summary(text, &[], advice));
     }
 
     let voters_with_target = voters(status).filter(|voter| report_of(voter).is_some());
@@ -384,9 +423,12 @@ fn find_missing_or_old_backup(remedies: &Remedies<'_>) -> Option<Problem> {
         if is_target_unlisted(status) {
             let text = "no member has listed the backup target yet, so its backups are unknown";
             let advice = "wait a few seconds; if this lasts, check the target";
-            return Some(problem(Note, ProblemCode::NoBackupYet, text, advice));
+            let found = problem(Note, ProblemCode::NoBackupYet, text, advice);
+            return Some(found.summary("no member has listed the backup target yet", &[], advice));
         }
-        return Some(problem(Note, ProblemCode::NoBackupYet, "there is no backup yet", format!("run {backup_now}")));
+        let text = "there is no backup yet";
+        let advice = format!("run {backup_now}");
+        return Some(problem(Note, ProblemCode::NoBackupYet, text, &advice).summary(text, &[], advice));
     };
 
     let mut reports = status.members.iter().filter_map(|member| member.report.as_ref());
@@ -397,5 +439,6 @@ fn find_missing_or_old_backup(remedies: &Remedies<'_>) -> Option<Problem> {
     }
 
     let text = format!("the last backup is from {}, and keys have changed since", date::text(last.taken_ms));
-    Some(problem(Warning, ProblemCode::BackupOld, text, format!("run {backup_now}, and check the schedule")))
+    let found = problem(Warning, ProblemCode::BackupOld, &text, format!("run {backup_now}, and check the schedule"));
+    Some(found.summary("the last backup is over two days old", &[&text], format!("run {backup_now}")))
 }

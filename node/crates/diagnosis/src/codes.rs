@@ -5,6 +5,9 @@
 
 use kuorum_proto::kuorum::v1::{Problem, Severity};
 
+/// The most facts in the summary of a problem.
+pub(crate) const FACTS_MAX: usize = 2;
+
 /// Defines the enum from one table, so that no code can miss its name or its severity.
 macro_rules! problem_codes {
     ($($variant:ident = $name:literal, $severity_max:ident;)*) => {
@@ -122,19 +125,35 @@ impl ProblemCode {
     }
 }
 
-/// Builds a problem without a member's name and without steps. `text` says what is wrong, and `advice` what to do.
+/// A problem that still needs its summary.
+#[must_use]
+pub struct Draft(Problem);
+
+impl Draft {
+    /// Adds what `kuorum status` prints by default.
+    ///
+    /// `headline` says what is wrong. It has no name of a member and no figure, because problems with the same code and
+    /// headline are merged. `facts` are one or two short lines. `fix` is the one next step, and the one that loses least.
+    pub fn summary(self, headline: impl Into<String>, facts: &[&str], fix: impl Into<String>) -> Problem {
+        debug_assert!(facts.len() <= FACTS_MAX, "{} has too many facts", self.0.code);
+        let facts = facts.iter().filter(|fact| !fact.is_empty()).map(|fact| (*fact).to_owned()).collect();
+        Problem { headline: headline.into(), facts, fix: fix.into(), ..self.0 }
+    }
+}
+
+/// Begins a problem without a member's name and without steps. `text` says in full what is wrong, and `advice` has all
+/// remedies.
 ///
-/// The text of a member's problem has no subject, because `kuorum status` prints it after "member NAME:".
-pub fn problem(severity: Severity, code: ProblemCode, text: impl Into<String>, advice: impl Into<String>) -> Problem {
+/// The text of a member's problem has no subject, because `kuorum status --verbose` prints it after "member NAME:".
+pub fn problem(severity: Severity, code: ProblemCode, text: impl Into<String>, advice: impl Into<String>) -> Draft {
     debug_assert!(severity <= code.severity_max(), "{code:?} is not listed with the severity {severity:?}");
-    Problem {
+    Draft(Problem {
         severity: severity.into(),
         code: code.as_str().to_owned(),
-        member: String::new(),
         text: text.into(),
         advice: advice.into(),
-        steps: Vec::new(),
-    }
+        ..Problem::default()
+    })
 }
 
 /// Returns the problem as one of the member with this name.

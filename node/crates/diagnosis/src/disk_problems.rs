@@ -25,17 +25,22 @@ pub(crate) fn find(member: &MemberStatus, report: &MemberReport) -> Vec<Problem>
     if report.skips_fsync() {
         let text = "runs with --unsafe-no-fsync: a crash of its machine loses acknowledged writes";
         let advice = "unless the data is disposable, remove that flag or ETCD_UNSAFE_NO_FSYNC, and restart the member";
-        problems.push(problem(Warning, ProblemCode::NoFsync, text, advice));
+        let fix = "remove --unsafe-no-fsync or ETCD_UNSAFE_NO_FSYNC, and restart the member";
+        let found = problem(Warning, ProblemCode::NoFsync, text, advice);
+        problems.push(found.summary("fsync is off, so a crash loses acknowledged writes", &[], fix));
     }
 
     if report.is_disk_full {
-        let text = format!("refuses writes: its disk has {} left", mebibytes(report.disk_free_bytes));
+        let free = mebibytes(report.disk_free_bytes);
         let advice = match report.disk_lacking_bytes.div_ceil(MIB) {
             0 => "free space on that disk, or enlarge it".to_owned(),
             // The reserve of a small disk grows with its size.
             mib => format!("free at least {mib} MiB on that disk, or enlarge it by {} MiB", 2 * mib),
         };
-        problems.push(problem(Critical, ProblemCode::DiskFull, text, advice));
+        let found =
+            problem(Critical, ProblemCode::DiskFull, format!("refuses writes: its disk has {free} left"), &advice);
+        let fact = format!("the disk of the data directory has {free} left");
+        problems.push(found.summary("the disk is nearly full, and writes are refused", &[&fact], advice));
     }
     problems
 }
@@ -50,9 +55,10 @@ fn find_hanging_disk(report: &MemberReport) -> Option<Problem> {
         return None;
     };
 
-    let text = format!("has a disk that hangs: {operation} has been running for {} s", wait_ms / 1_000);
+    let fact = format!("{operation} has been running for {} s", wait_ms / 1_000);
     let advice = "check that volume and the kernel's log; a restart does not help, since it waits for the disk too";
-    Some(problem(Warning, ProblemCode::DiskHung, text, advice))
+    let found = problem(Warning, ProblemCode::DiskHung, format!("has a disk that hangs: {fact}"), advice);
+    Some(found.summary("the disk hangs", &[&fact], "check the volume and the kernel's log; a restart does not help"))
 }
 
 /// Returns a note or a warning if the fsyncs of the last minute were slow.
@@ -62,7 +68,9 @@ fn find_slow_disk(member: &MemberStatus, report: &MemberReport) -> Option<Proble
     }
 
     let severity = if report.fsync_p99_us >= FSYNC_WARNING_US { Warning } else { Note };
-    let text = format!("has a slow disk: the p99 of fsyncs was {} ms in the last minute", report.fsync_p99_us / 1_000);
-    let advice = format!("{}, and give the WAL a disk of its own", check_disk_advice(member));
-    Some(problem(severity, ProblemCode::SlowDisk, text, advice))
+    let fact = format!("the p99 of fsyncs was {} ms in the last minute", report.fsync_p99_us / 1_000);
+    let check = check_disk_advice(member);
+    let advice = format!("{check}, and give the WAL a disk of its own");
+    let found = problem(severity, ProblemCode::SlowDisk, format!("has a slow disk: {fact}"), advice);
+    Some(found.summary("the disk is slow", &[&fact], check))
 }

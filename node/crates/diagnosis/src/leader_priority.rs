@@ -37,7 +37,8 @@ pub(crate) fn find(remedies: &Remedies<'_>) -> Option<Problem> {
             format!("wait, or run {move_leader}")
         }
     };
-    Some(on_member(&preferred.name, problem(Note, ProblemCode::LeaderPriority, text, advice)))
+    let found = problem(Note, ProblemCode::LeaderPriority, text, &advice);
+    Some(on_member(&preferred.name, found.summary("the preferred leader does not lead", &[&reason], advice)))
 }
 
 /// Says why the leader has not transferred leadership to the voter named `preferred` yet.
@@ -80,7 +81,10 @@ fn find_older_builds(remedies: &Remedies<'_>) -> Option<Problem> {
          the priorities, and the priorities may undo a move-leader that it was given",
         names.join(", ")
     );
-    Some(problem(Note, ProblemCode::LeaderPriority, text, remedies.next_upgrade_step()))
+    let advice = remedies.next_upgrade_step();
+    let fact = format!("the older build on {} ignores it", names.join(", "));
+    let found = problem(Note, ProblemCode::LeaderPriority, text, &advice);
+    Some(found.summary("--leader-priority is not fully in force", &[&fact], advice))
 }
 
 /// Returns a note for the first name in `--leader-priority` that belongs to no member, which is likely a typo.
@@ -97,7 +101,8 @@ pub(crate) fn find_unknown_name(status: &ClusterStatusResponse) -> Option<Proble
         if let Some(name) = leadership.named.iter().find(|name| !known_names.contains(name)) {
             let text = format!("--leader-priority names {name:?}, which is not a member");
             let advice = "unless that member has yet to start, correct the flag";
-            return Some(problem(Note, ProblemCode::LeaderPriority, text, advice));
+            let found = problem(Note, ProblemCode::LeaderPriority, &text, advice);
+            return Some(found.summary("--leader-priority names an unknown member", &[&text], advice));
         }
     }
     None

@@ -8,7 +8,7 @@
 //! - [`reported_problems`], [`open_problems`] and [`failing_plugins`] select what a member puts into its metrics and
 //!   events. [`sentence_of`] words an event.
 //! - [`Rollout`] says whether a release of the Helm chart is complete.
-//! - [`ProblemCode`] names every problem.
+//! - [`ProblemCode`] names every problem. [`group_by_cause`] makes one headline of the problems that have one cause.
 //!
 //! A member describes itself in two ways. Its *report* has its figures, and needs a running server. Its *state* has its
 //! phase and the end of its log, and is also available from a member that waits or has no quorum. The *serving member*
@@ -22,9 +22,11 @@ mod assessment;
 mod backup_lag;
 mod backup_problems;
 mod backup_targets;
+mod causes;
 mod certificate_problems;
 mod codes;
 mod disk_problems;
+mod groups;
 mod leader_priority;
 mod member_problems;
 mod plugin_problems;
@@ -32,12 +34,14 @@ mod pods;
 mod problems;
 mod quorum;
 mod quorum_loss;
+mod quorum_summary;
 mod recovery_steps;
 mod remedies;
 mod reporting;
 mod restore_problems;
 mod rollout;
 mod sentences;
+mod space_remedies;
 mod standby;
 mod state_json;
 mod states;
@@ -46,10 +50,12 @@ mod timeline;
 pub use self::assessment::{Observation, assess, assess_states, reassess, unreached_member};
 pub use self::backup_lag::{is_target_unlisted, unsaved_age_ms};
 pub use self::backup_problems::history_id;
-pub use self::certificate_problems::{CertificateRole, shared_certificate_text};
-pub use self::codes::{ProblemCode, problem};
+pub use self::certificate_problems::CertificateRole;
+pub use self::codes::{Draft, ProblemCode, problem};
+pub use self::groups::group_by_cause;
 pub use self::plugin_problems::failing_plugins;
 pub use self::quorum::commits_writes;
+pub use self::quorum_summary::NO_QUORUM_HEADLINE;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::rollout::{PodAnswer, Rollout, RolloutState, WantedPod};
 pub use self::sentences::{PluginChangeText, sentence_of};

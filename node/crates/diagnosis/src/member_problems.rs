@@ -12,7 +12,8 @@ use kuorum_proto::kuorum::v1::{ClientConnections, ClusterStatusResponse, MemberR
 use crate::codes::{ProblemCode, problem};
 use crate::disk_problems::WAL_WAIT_MS_MAX;
 use crate::quorum::any_member_serves_reads;
-use crate::remedies::{QUOTA_PERCENT_MAX, Remedies, check_disk_advice, quota_percent};
+use crate::remedies::{Remedies, check_disk_advice};
+use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent, usage_fact};
 use crate::state_json::states_of;
 use crate::{
     alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, standby, states,
@@ -52,25 +53,27 @@ fn explain_missing_report(
     if member.has_reports {
         let text = "has not sent its report in time, so its state is unknown";
         let advice = "the member may be overloaded; check its CPU, its memory and its log";
-        return Some(problem(Warning, ProblemCode::MemberStalled, text, advice));
+        let found = problem(Warning, ProblemCode::MemberStalled, text, advice);
+        let fact = "the process runs, but has not sent its report in time";
+        return Some(found.summary("overloaded or stalled", &[fact], "check the member's CPU, memory and log"));
     }
     if member.is_reachable {
         let text = "runs an older build, so its lag, disk, certificates and plugins are not checked";
         let advice = format!("upgrade the member; {}", remedies.next_upgrade_step());
-        return Some(problem(Note, ProblemCode::OldBuild, text, advice));
+        let found = problem(Note, ProblemCode::OldBuild, text, &advice);
+        return Some(found.summary("an older build can't be checked", &[], advice));
     }
 
     let peer_urls = member.peer_urls.join(",");
     if member.runs_etcd {
         let text = format!("still runs etcd at {peer_urls}: it gets no writes, and its clients' watches hang");
         let advice = "stop etcd there, and start Kuorum with the same flags";
-        return Some(problem(Warning, ProblemCode::RunsEtcd, text, advice));
+        let fact = format!("etcd at {peer_urls} gets no writes, and its clients' watches hang");
+        let found = problem(Warning, ProblemCode::RunsEtcd, text, advice);
+        return Some(found.summary("etcd still runs in place of Kuorum", &[&fact], advice));
     }
 
-    let Some(state) = state else {
-        let advice = unreachable_advice(remedies, member);
-        return Some(problem(Warning, ProblemCode::MemberUnreachable, "does not answer", advice));
-    };
+    let Some(state) = state else { return Some(describe_silent_member(remedies, member)) };
     let is_in_raft = matches!(state.phase, Phase::NoLeader | Phase::Running);
     if state.wait_report.is_some() || !is_in_raft {
         return None;
@@ -82,7 +85,23 @@ fn explain_missing_report(
 
     let text = "runs, but does not answer at its peer URL";
     let advice = format!("check the network to {peer_urls}, and the member's log");
-    Some(problem(Warning, ProblemCode::MemberUnreachable, text, advice))
+    let fact = format!("the process answers clients, but not its peers at {peer_urls}");
+    let found = problem(Warning, ProblemCode::MemberUnreachable, text, advice);
+    Some(found.summary("running, but cut off from the cluster", &[&fact], format!("check the network to {peer_urls}")))
+}
+
+/// Returns the problem of a member that gives no answer at all.
+fn describe_silent_member(remedies: &Remedies<'_>, member: &MemberStatus) -> Problem {
+    let mut fact = format!("no answer at {}", member.peer_urls.join(","));
+    if member.seen_ms > 0 {
+        fact += &format!(" since {}", date::text(member.seen_ms));
+    }
+    let in_pod = pods::unreachable_fix(&member.name, &states_of(remedies.status));
+    let fix = in_pod.unwrap_or_else(|| format!("start {}, or check the network to it", member.name));
+
+    let advice = unreachable_advice(remedies, member);
+    let found = problem(Warning, ProblemCode::MemberUnreachable, "does not answer", advice);
+    found.summary("down or unreachable", &[&fact], fix)
 }
 
 /// Says what to do about a member that gives no answer at all.
@@ -138,16 +157,12 @@ fn find_in_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
 
     // The lag of a standby is measured in time, and is a problem of its own.
     if member.lag > LAG_MAX && !member.is_standby {
-        let text = format!("is {} entries behind the leader", member.lag);
-        let advice = format!(
-            "the member may be catching up after a start; if this lasts, check its network, and {}",
-            check_disk_advice(member)
-        );
-        problems.push(problem(Warning, ProblemCode::Lag, text, advice));
+        problems.push(describe_lag(member));
     }
     if !report.corruption.is_empty() {
         let text = format!("has corrupt data: {}", report.corruption);
-        problems.push(problem(Critical, ProblemCode::DataCorrupt, text, corruption_advice(status)));
+        let found = problem(Critical, ProblemCode::DataCorrupt, text, corruption_advice(status));
+        problems.push(found.summary("stored data is corrupt", &[&report.corruption], corruption_fix(status)));
     }
 
     problems.extend(find_nearly_full_quota(remedies, report));
@@ -157,13 +172,23 @@ fn find_in_report(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
     for failure in &report.reload_failures {
         let text = format!("can't reload a file, and still uses its earlier content: {failure}");
         let advice = "correct the file now, because the member needs it for its next start";
-        problems.push(problem(Warning, ProblemCode::ReloadFailed, text, advice));
+        let found = problem(Warning, ProblemCode::ReloadFailed, text, advice);
+        problems.push(found.summary("a changed file can't be reloaded", &[failure], advice));
     }
     problems.extend(plugin_problems::find(remedies, report));
     if let Some(backups) = &report.backups {
         problems.extend(backup_problems::find_for_member(remedies, member, backups));
     }
     problems
+}
+
+fn describe_lag(member: &MemberStatus) -> Problem {
+    let text = format!("is {} entries behind the leader", member.lag);
+    let check = check_disk_advice(member);
+    let advice = format!("the member may be catching up after a start; if this lasts, check its network, and {check}");
+    let fact = format!("{} committed entries are not applied yet, which is normal after a start", member.lag);
+    let found = problem(Warning, ProblemCode::Lag, text, advice);
+    found.summary("far behind the leader", &[&fact], format!("if this lasts, {check}"))
 }
 
 /// Returns a warning if this member serves no linearizable read while another member does.
@@ -176,18 +201,18 @@ fn find_stall(status: &ClusterStatusResponse, member: &MemberStatus, report: &Me
     let is_wal_stuck = report.wal_wait_ms >= WAL_WAIT_MS_MAX || report.is_wal_blocked;
     let reports = status.members.iter().filter_map(|other| other.report.as_ref());
     let receives_snapshot = reports.flat_map(|other| &other.copies).any(|copy| copy.receiver == member.id);
-    let advice = if is_wal_stuck {
-        "the member can't write its WAL; repair its disk, or free space on it".to_owned()
+    let (fix, further_advice) = if is_wal_stuck {
+        ("the member can't write its WAL; repair its disk, or free space on it", String::new())
     } else if receives_snapshot {
-        "wait until the member has received the leader's snapshot; if the transfer keeps restarting, see the leader's \
-         log"
-        .to_owned()
+        let if_restarting = "; if the transfer keeps restarting, see the leader's log";
+        ("wait until the member has received the leader's snapshot", if_restarting.to_owned())
     } else {
-        format!("check its network to the leader, and {}", check_disk_advice(member))
+        ("check its network to the leader", format!(", and {}", check_disk_advice(member)))
     };
 
     let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
-    Some(problem(Warning, ProblemCode::MemberStalled, text, advice))
+    let found = problem(Warning, ProblemCode::MemberStalled, text, format!("{fix}{further_advice}"));
+    Some(found.summary("running, but not serving requests", &[&format!("the member {text}")], fix))
 }
 
 /// Returns a warning for each running peer to which the reporting member has no connection.
@@ -200,7 +225,9 @@ fn find_unreached_peers(status: &ClusterStatusResponse, report: &MemberReport) -
         if had_time_to_connect && report.unconnected.contains(&peer.id) {
             let text = format!("does not reach {0}, although {0} is running", peer.name);
             let advice = format!("check its network to {}", peer.peer_urls.join(","));
-            problems.push(problem(Warning, ProblemCode::MemberUnreachable, text, advice));
+            let fact = format!("no connection to {}, which is running", peer.name);
+            let found = problem(Warning, ProblemCode::MemberUnreachable, text, &advice);
+            problems.push(found.summary("the network between members is broken", &[&fact], advice));
         }
     }
     problems
@@ -225,14 +252,16 @@ fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus)
     } else {
         "the corruption check can't compare its data"
     };
+    let peer_urls = member.peer_urls.join(",");
     let text = format!("accepts no peer connection from {callers} ({error}): it serves, but {effect}");
     let advice = format!(
-        "let {callers} reach {}: check the firewall, DNS, and that member's --listen-peer-urls and peer certificate; \
+        "let {callers} reach {peer_urls}: check the firewall, DNS, and that member's --listen-peer-urls and peer certificate; \
          if the member has moved, change its peer URL; for the risks, see \"A member that can only call out\" in the \
-         manual",
-        member.peer_urls.join(",")
+         manual"
     );
-    Some(problem(Warning, ProblemCode::PeerBlocked, text, advice))
+    let fact = format!("{callers} can't connect to {peer_urls}: {error}");
+    let fix = "check the firewall, and the member's --listen-peer-urls";
+    Some(problem(Warning, ProblemCode::PeerBlocked, text, advice).summary("the peer port is blocked", &[&fact], fix))
 }
 
 /// Returns a warning if the member list has other peer URLs for a member than its flags.
@@ -246,16 +275,26 @@ fn find_stale_peer_urls(remedies: &Remedies<'_>, member: &MemberStatus, state: &
     let listed = mismatch.listed.join(",");
     let text = format!("advertises {}, but the member list has {listed} for it", state.peer_urls.join(","));
     let correct_flags = "otherwise correct its --initial-advertise-peer-urls, and restart it";
-    let advice = if remedies.commits_writes {
+    let (fix, reason) = if remedies.commits_writes {
         let update = remedies.command(Command::MemberUpdate { id: member.id, peer_urls: &state.peer_urls });
-        format!("if the member has moved, run {update}, since the other members dial the listed URL; {correct_flags}")
+        (format!("if the member has moved, run {update}"), ", since the other members dial the listed URL")
     } else {
-        format!(
-            "if the member has moved, name the current endpoints of all members in --endpoints, and follow the advice \
-             for the lost quorum; {correct_flags}"
-        )
+        let ask_all = "if the member has moved, name the current endpoints of all members in --endpoints";
+        (ask_all.to_owned(), ", and follow the advice for the lost quorum")
     };
-    Some(problem(Warning, ProblemCode::PeerUrl, text, advice))
+    let found = problem(Warning, ProblemCode::PeerUrl, &text, format!("{fix}{reason}; {correct_flags}"));
+    Some(found.summary("the member list has another peer URL", &[&format!("the member {text}")], fix))
+}
+
+/// Returns the next step for a member with corrupt data.
+fn corruption_fix(status: &ClusterStatusResponse) -> &'static str {
+    if status.members.iter().all(reports_corruption) {
+        "keep the data directories, and follow \"data-corrupt\" in the manual"
+    } else if status.members.iter().all(|member| member.is_reachable) {
+        "wait while the member repairs its values from the others"
+    } else {
+        "start the members that are down, so that the values can be repaired from them"
+    }
 }
 
 /// Says what to do about a member with corrupt data. That depends on whether other members can supply intact data.
@@ -297,7 +336,10 @@ fn find_nearly_full_quota(remedies: &Remedies<'_>, report: &MemberReport) -> Opt
 
     let text = format!("has used {percent}% of its quota: {}", remedies.describe_store_usage(report));
     let advice = remedies.if_writes_commit(remedies.free_quota_advice().unwrap_or_default());
-    Some(problem(Warning, ProblemCode::Quota, text, advice))
+    let fix = remedies.if_writes_commit(remedies.free_quota_fix()?);
+    let found = problem(Warning, ProblemCode::Quota, text, advice);
+    // The fix is for the fullest store, so the figures are too.
+    Some(found.summary("the store is nearly full", &[&usage_fact(remedies.fullest_report()?)], fix))
 }
 
 /// Returns a warning if the member has nearly as many client connections as it accepts.
@@ -320,7 +362,10 @@ fn find_connection_shortage(connections: &ClientConnections) -> Option<Problem> 
     let advice = format!(
         "restart the program at {top_address} if it leaks connections; otherwise restart the member with {resource}"
     );
-    Some(problem(Warning, ProblemCode::Connections, text, advice))
+    let fact = format!("{open} of {limit} are in use; {idle} are idle, and {top_address_open} come from {top_address}");
+    let fix = format!("restart the program at {top_address} if it leaks connections");
+    let found = problem(Warning, ProblemCode::Connections, text, advice);
+    Some(found.summary("client connections are running out", &[&fact], fix))
 }
 
 /// Returns a warning if the member is slow to prepare watch events, or else if its slowest watcher is far behind.
@@ -328,7 +373,8 @@ fn find_watch_lag(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
     if report.watch_lag_ms >= WATCH_LAG_MS_MAX {
         let text = format!("takes {} s to prepare the events for its watchers", report.watch_lag_ms / 1_000);
         let advice = format!("check its CPU, and {}", check_disk_advice(member));
-        return Some(problem(Warning, ProblemCode::WatchLag, text, advice));
+        let found = problem(Warning, ProblemCode::WatchLag, &text, &advice);
+        return Some(found.summary("watch events are delivered late", &[&format!("the member {text}")], advice));
     }
 
     let watcher = report.slowest_watcher.as_ref()?;
@@ -338,13 +384,11 @@ fn find_watch_lag(remedies: &Remedies<'_>, member: &MemberStatus, report: &Membe
 
     let address = &watcher.caller.as_ref()?.address;
     let cause = if watcher.is_stalled { "does not read, or reads too slowly" } else { "is catching up" };
-    let text = format!(
-        "has a watcher that is {} s and {} revisions behind: its client at {address}, port {}, {cause}",
-        watcher.lag_ms / 1_000,
-        watcher.revisions,
-        watcher.port
-    );
+    let lag = format!("{} s and {} revisions behind", watcher.lag_ms / 1_000, watcher.revisions);
+    let client = format!("its client at {address}, port {}, {cause}", watcher.port);
+    let text = format!("has a watcher that is {lag}: {client}");
     let top = remedies.command(Command::Top);
     let advice = format!("if this lasts, restart that client; {top} lists the watchers that lag");
-    Some(problem(Warning, ProblemCode::WatchLag, text, advice))
+    let found = problem(Warning, ProblemCode::WatchLag, text, advice);
+    Some(found.summary("a watcher falls behind", &[&format!("{lag}: {client}")], "if this lasts, restart that client"))
 }

@@ -38,9 +38,10 @@ pub(crate) fn find(remedies: &Remedies<'_>, report: &MemberReport) -> Vec<Proble
         let Some(plugin_status) = plugin_status_of(report, policy) else { continue };
         let plugin = MemberPlugin { remedies, report, policy, plugin_status };
 
-        problems.extend(plugin.find_ongoing_failure().or_else(|| plugin.find_recent_admission_failure()));
-        problems.extend(plugin.find_failed_delivery());
-        problems.extend(plugin.find_script_warning());
+        let failure = plugin.find_ongoing_failure().or_else(|| plugin.find_recent_admission_failure());
+        for found in [failure, plugin.find_failed_delivery(), plugin.find_script_warning()].into_iter().flatten() {
+            problems.push(Problem { plugin: policy.name.clone(), ..found });
+        }
     }
     problems
 }
@@ -94,26 +95,46 @@ impl MemberPlugin<'_> {
             PluginHealth::Failed => "could not be prepared",
             PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
         };
-        let mut text = format!("{} {condition}", self.title());
+        let mut situation = format!("{} {condition}", self.title());
 
         let severity = match self.policy.mode() {
             PluginMode::Enforce if self.report.refusing_plugins.contains(&self.policy.name) => {
-                text += ", so the writes that it checks fail";
+                situation += ", so the writes that it checks fail";
                 Critical
             }
             PluginMode::Enforce => {
                 if let Some(effect) = failure.and_then(|failure| self.effect_of(failure)) {
-                    text += &format!(", so {effect}");
+                    situation += &format!(", so {effect}");
                 }
                 Warning
             }
             PluginMode::Shadow | PluginMode::Off => Note,
         };
 
-        if let Some(failure) = failure {
-            text += &format!(": {}", failure.text);
+        let error = failure.map_or("", |failure| &failure.text);
+        let text = if error.is_empty() { situation.clone() } else { format!("{situation}: {error}") };
+        let verb = if self.plugin_status.health() == PluginHealth::Preparing { "is not ready" } else { "fails" };
+        let effect = if severity == Critical { ", and writes are refused" } else { "" };
+        let headline = format!("the plugin {} {verb}{effect}", self.policy.name);
+        let found = problem(severity, ProblemCode::Plugin, text, self.repair_advice());
+        Some(found.summary(headline, &[&situation, error], self.repair_fix()))
+    }
+
+    /// Returns true if the plugin can be rolled back or turned off. Both are writes.
+    fn can_withdraw(&self) -> bool {
+        self.policy.mode() == PluginMode::Enforce && self.remedies.commits_writes
+    }
+
+    /// Returns the next step for a plugin that does not work. That is never to turn it off, which would drop a guard.
+    fn repair_fix(&self) -> String {
+        let inspect = self.command(PluginAction::Inspect);
+        if self.plugin_status.health() == PluginHealth::Preparing {
+            "wait until the plugin is compiled".to_owned()
+        } else if self.can_withdraw() && self.policy.has_previous {
+            format!("run {}", self.command(PluginAction::Rollback))
+        } else {
+            format!("see why with {inspect}, and load a fix")
         }
-        Some(problem(severity, ProblemCode::Plugin, text, self.repair_advice()))
     }
 
     /// Says what to do about a plugin that does not work.
@@ -123,9 +144,7 @@ impl MemberPlugin<'_> {
             return format!("wait; {inspect} shows the members that are ready");
         }
 
-        // Rolling a plugin back and turning it off are both writes.
-        let can_withdraw = self.policy.mode() == PluginMode::Enforce && self.remedies.commits_writes;
-        if can_withdraw && self.policy.has_previous {
+        if self.can_withdraw() && self.policy.has_previous {
             return format!("see why with {inspect}, and go back with {}", self.command(PluginAction::Rollback));
         }
 
@@ -133,7 +152,7 @@ impl MemberPlugin<'_> {
         let off_risks_history =
             has_kind(self.policy, PolicyKind::Compaction) && !self.report.auto_compaction.is_empty();
         let mut advice = format!("see why with {inspect}, and load a fix");
-        if can_withdraw && !off_risks_history {
+        if self.can_withdraw() && !off_risks_history {
             advice += &format!("; or stop enforcing the plugin with {}", self.command(PluginAction::Off));
         }
         advice
@@ -177,7 +196,9 @@ impl MemberPlugin<'_> {
         let at = date::text(failure.last_ms);
         let text = format!("{} could not check a request at {at}: {}", self.title(), failure.text);
         let advice = format!("{} shows its last failures and its limits", self.command(PluginAction::Inspect));
-        Some(problem(Note, ProblemCode::Plugin, text, advice))
+        let headline = format!("the plugin {} could not check a request", self.policy.name);
+        let found = problem(Note, ProblemCode::Plugin, text, &advice);
+        Some(found.summary(headline, &[&format!("at {at}: {}", failure.text)], advice))
     }
 
     /// Returns a warning if the plugin's notices keep failing to reach their webhook.
@@ -188,7 +209,9 @@ impl MemberPlugin<'_> {
         let text = format!("can't post the notices of {}: {}", self.title(), failure.text);
         let inspect = self.command(PluginAction::Inspect);
         let advice = format!("check that webhook and its credentials; {inspect} shows the notices");
-        Some(problem(Warning, ProblemCode::Plugin, text, advice))
+        let headline = format!("the plugin {} can't post its notices", self.policy.name);
+        let found = problem(Warning, ProblemCode::Plugin, text, advice);
+        Some(found.summary(headline, &[&failure.text], "check that webhook and its credentials"))
     }
 
     /// Returns a note with the first warning about the plugin's script. Most members find the same warnings, so only
@@ -202,7 +225,8 @@ impl MemberPlugin<'_> {
 
         let text = format!("{} has a likely mistake: {warning}", self.title());
         let advice = format!("{} shows all warnings; load a fix", self.command(PluginAction::Inspect));
-        Some(problem(Note, ProblemCode::Plugin, text, advice))
+        let headline = format!("the plugin {} has a likely mistake", self.policy.name);
+        Some(problem(Note, ProblemCode::Plugin, text, &advice).summary(headline, &[warning], advice))
     }
 }
 
@@ -221,7 +245,9 @@ pub(crate) fn find_held_history(member: &MemberStatus, report: &MemberReport) ->
     );
     let accept = Command::Plugin { action: PluginAction::AcceptLoss, name };
     let advice = format!("activate a compaction plugin, or run `{accept}` to keep only {retention}");
-    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
+    let fact = format!("the plugin {name} is no longer enforced, and the history that it has kept is held");
+    let found = problem(Note, ProblemCode::HistoryHeld, text, &advice);
+    Some(found.summary("auto compaction is paused", &[&fact], advice))
 }
 
 /// Returns the problems of the work that only the leader does for plugins: it posts notices, and it compacts.
@@ -244,7 +270,11 @@ fn find_paused_notices(remedies: &Remedies<'_>, policy: &PolicyStatus) -> Option
     let text =
         format!("enforces the plugin {name}, but its notices are paused since the restore, so its webhook gets none");
     let resume = remedies.command(Command::Plugin { action: PluginAction::Activate(Some(policy.revision)), name });
-    Some(problem(Warning, ProblemCode::NoticesPaused, text, format!("unless this is a rehearsal, run {resume}")))
+    let advice = format!("unless this is a rehearsal, run {resume}");
+    let found = problem(Warning, ProblemCode::NoticesPaused, text, &advice);
+    let fact = "the plugin is enforced, but its webhook has got nothing since the restore";
+    let found = found.summary(format!("the notices of {name} are paused"), &[fact], advice);
+    Some(Problem { plugin: name.clone(), ..found })
 }
 
 /// Returns a note if this plugin has replaced another compaction policy, and still keeps what that one would keep.
@@ -268,7 +298,10 @@ fn find_replacement_hold(remedies: &Remedies<'_>, report: &MemberReport, policy:
     let end_hold = remedies.command(Command::Plugin { action: PluginAction::EndHold(Some(policy.revision)), name });
     let advice =
         format!("to keep that history, put that policy back in force before then; to end the hold now, run {end_hold}");
-    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
+    let fact = format!("until {until}, the plugin {name} compacts nothing that {replaced} would keep");
+    let fix = "if the change was a mistake, put the former policy back before then";
+    let found = problem(Note, ProblemCode::HistoryHeld, text, advice);
+    Some(found.summary("the new compaction policy waits for an hour", &[&fact], fix))
 }
 
 /// Returns a note if auto compaction or a client has dropped history that the compaction plugin would have kept.
@@ -285,7 +318,8 @@ pub(crate) fn find_compaction_override(report: &MemberReport) -> Option<Problem>
     };
 
     let at = date::text(*at_ms);
-    let text =
-        format!("compacted to revision {revision} at {at} {cause}; the plugin {plugin} would have kept that history");
-    Some(problem(Note, ProblemCode::HistoryCompacted, text, advice))
+    let fact = format!("compacted to revision {revision} at {at} {cause}");
+    let text = format!("{fact}; the plugin {plugin} would have kept that history");
+    let found = problem(Note, ProblemCode::HistoryCompacted, text, advice);
+    Some(found.summary("history was compacted against the policy", &[&fact], advice))
 }

@@ -151,14 +151,25 @@ fn rejoin_step(pod: PodName<'_>) -> String {
 /// Says what to do about a member that does not answer. Returns `None` unless it runs in a pod, which the state of
 /// another member of its StatefulSet shows.
 pub(crate) fn unreachable_advice(name: &str, states: &[MemberState]) -> Option<String> {
-    let mut siblings = states.iter().filter(|state| are_siblings(&state.name, name));
-    let pod = siblings.find_map(|state| state.pod.as_ref())?;
+    let pod = sibling_pod(name, states)?;
     Some(format!(
         "after a scale-down, wait: the leader removes it within two minutes; otherwise see `{}` and `{}`; if its \
          volume is gone, see \"Replace a lost volume\" in {GUIDE}",
         Command::DescribePod(pod.named(name)),
         Command::PodLogs(pod.named(name))
     ))
+}
+
+/// Returns the next step for a member that does not answer, or `None` unless it runs in a pod.
+pub(crate) fn unreachable_fix(name: &str, states: &[MemberState]) -> Option<String> {
+    let describe = Command::DescribePod(sibling_pod(name, states)?.named(name));
+    Some(format!("see why the pod is down with `{describe}`"))
+}
+
+/// Returns the pod of any member of the StatefulSet to which this name belongs.
+fn sibling_pod<'a>(name: &str, states: &'a [MemberState]) -> Option<&'a Pod> {
+    let mut siblings = states.iter().filter(|state| are_siblings(&state.name, name));
+    siblings.find_map(|state| state.pod.as_ref())
 }
 
 /// Says how to inspect the data that a pod has set aside at this path.

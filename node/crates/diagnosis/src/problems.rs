@@ -85,13 +85,17 @@ fn find_write_outage(remedies: &Remedies<'_>) -> Option<Problem> {
 
     let advice =
         "an election takes seconds; if this lasts, check the network between the members, and their disks and CPUs";
+    let fix = "wait for the election; if this lasts, check the network between the members";
     if !status.members.iter().any(|member| member.is_leader) {
-        return Some(problem(Critical, ProblemCode::NoLeader, "the cluster has no leader: requests fail", advice));
+        let found = problem(Critical, ProblemCode::NoLeader, "the cluster has no leader: requests fail", advice);
+        let fact = "a majority of the voters answers, but has not elected one";
+        return Some(found.summary("the cluster has no leader, and requests fail", &[fact], fix));
     }
     // Followers name a dead leader until their election timeout.
     if status.members.iter().any(|member| member.report.is_some()) {
         let text = "no member serves a linearizable read within a second";
-        return Some(problem(Critical, ProblemCode::Stalled, text, advice));
+        let found = problem(Critical, ProblemCode::Stalled, text, advice);
+        return Some(found.summary("the leader does not respond, and requests time out", &[text], fix));
     }
     None
 }
@@ -130,9 +134,10 @@ fn find_disk_stall(status: &ClusterStatusResponse) -> Option<Problem> {
             causes.push(format!("{cause} {}", names.join(", ")));
         }
     }
-    let text = format!("no write commits: {}", causes.join(", and "));
+    let causes = causes.join(", and ");
     let advice = "repair those disks, or free space on them; writes then resume by themselves";
-    Some(problem(Critical, ProblemCode::Stalled, text, advice))
+    let found = problem(Critical, ProblemCode::Stalled, format!("no write commits: {causes}"), advice);
+    Some(found.summary("too many disks hang or are full, and no write commits", &[&causes], advice))
 }
 
 /// Returns a warning if the number of voters is even, since the last voter then adds no fault tolerance.
@@ -143,7 +148,8 @@ fn find_even_voters(remedies: &Remedies<'_>) -> Option<Problem> {
     }
     if count == 2 {
         let text = "the cluster has two voters, so it stops if either fails";
-        return Some(problem(Warning, ProblemCode::TwoVoters, text, third_voter_advice(remedies)));
+        let advice = third_voter_advice(remedies);
+        return Some(problem(Warning, ProblemCode::TwoVoters, text, &advice).summary(text, &[], advice));
     }
 
     // After a failover, the steps back to the first site pass through an even number of voters.
@@ -159,7 +165,9 @@ fn find_even_voters(remedies: &Remedies<'_>) -> Option<Problem> {
          it a standby while all other voters run: stop it, run `{rebuild}` with its usual flags and --standby, and \
          start it with the same flags. A restart with --standby alone leaves it a voter"
     );
-    Some(problem(Warning, ProblemCode::EvenVoters, text, advice))
+    let fix = "add or remove a voter, unless a member is being replaced";
+    let found = problem(Warning, ProblemCode::EvenVoters, &text, advice);
+    Some(found.summary("the number of voters is even", &[&text], fix))
 }
 
 /// Says how a cluster of two voters gets its third.
@@ -187,14 +195,15 @@ fn find_unfinished_upgrade(remedies: &Remedies<'_>) -> Option<Problem> {
         }
     }
 
-    let text = if builds.len() > 1 {
-        "the members run different builds"
+    let (headline, effect) = if builds.len() > 1 {
+        ("the members run different builds", "")
     } else if members.iter().all(|member| has_known_build(member) && member.level < member.level_max) {
-        "the upgrade is not finalized, so the features of the new build are still off"
+        ("the upgrade is not finalized", ", so the features of the new build are still off")
     } else {
         return None;
     };
-    Some(problem(Note, ProblemCode::Upgrade, text, remedies.next_upgrade_step()))
+    let advice = remedies.next_upgrade_step();
+    Some(problem(Note, ProblemCode::Upgrade, format!("{headline}{effect}"), &advice).summary(headline, &[], advice))
 }
 
 fn has_known_build(member: &MemberStatus) -> bool {
@@ -237,7 +246,9 @@ mod tests {
         let mut status = ClusterStatusResponse { members, now_ms, last_backup, ..Default::default() };
         change(&mut status);
         let problems = find(&status, "", &[]);
-        assert!(problems.iter().all(|problem| !problem.advice.is_empty()));
+        for problem in &problems {
+            assert!([&problem.advice, &problem.headline, &problem.fix].iter().all(|text| !text.is_empty()));
+        }
         let line = |problem: &Problem| {
             format!("{:?} {} {}", problem.severity(), problem.code, problem.member).trim().to_owned()
         };

@@ -12,8 +12,10 @@ use kuorum_proto::kuorum::v1::{ClusterStatusResponse, Problem};
 
 use crate::codes::{ProblemCode, problem};
 use crate::quorum::voters;
+use crate::quorum_summary::{self, NO_QUORUM_HEADLINE};
 use crate::remedies::{NOT_IN_BACKUPS, Remedies};
 use crate::state_json::states_of;
+use crate::states::first_sentence;
 use crate::{pods, recovery_steps, standby};
 
 const EMPTY_TARGET: &str =
@@ -25,8 +27,11 @@ const MOUNT: &str = "a volume is only unmounted, stop its member, mount it, and 
 pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let states = states_of(remedies.status);
     let mut text = situation_text(remedies.status, &states);
+    let missing_voters = quorum_summary::missing_voters_fact(remedies.status, &states);
     if let Some(advice) = blocked_restore_advice(&states) {
-        return problem(Critical, ProblemCode::NoQuorum, text, advice);
+        let facts = [missing_voters.as_str(), "a restore waits, because an old member still runs"];
+        let found = problem(Critical, ProblemCode::NoQuorum, text, &advice);
+        return found.summary(NO_QUORUM_HEADLINE, &facts, first_sentence(&advice));
     }
 
     let advice = advise(&states);
@@ -43,15 +48,22 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
                  \"Recover from quorum loss\" or \"Undo a failover\" in the manual",
                 survivor.name
             );
-            return problem(Critical, ProblemCode::NoQuorum, text, advice);
+            let facts = [missing_voters.as_str(), "another member was already forced, and may have later writes"];
+            let fix = "force none of these members; run `kuorum status` with the forced member's endpoint";
+            return problem(Critical, ProblemCode::NoQuorum, text, advice).summary(NO_QUORUM_HEADLINE, &facts, fix);
         }
         steps = recovery_steps::describe(remedies, survivor, &states);
     }
 
+    let deciding_fact = quorum_summary::deciding_fact(remedies.status, &advice, &states);
+    let fix = quorum_summary::fix(remedies.status, &advice, &states);
+    let steps_title = quorum_summary::last_resort(remedies.status, &advice, &states);
+
     let advice = failover_advice(remedies, &advice)
         .or_else(|| pods::quorum_advice(&advice, &states))
         .unwrap_or_else(|| machine_advice(remedies, &advice));
-    Problem { steps, ..problem(Critical, ProblemCode::NoQuorum, text, advice) }
+    let found = problem(Critical, ProblemCode::NoQuorum, text, advice);
+    Problem { steps, steps_title, ..found.summary(NO_QUORUM_HEADLINE, &[&missing_voters, &deciding_fact], fix) }
 }
 
 /// Says how many voters are reachable, and names the members that run without data.

@@ -36,7 +36,10 @@ fn find_stale_watchers(status: &ClusterStatusResponse) -> Option<Problem> {
          and the kubelets. This warning ends at {}",
         date::text(restored.served_ms + STALE_WATCHERS_MS)
     );
-    Some(problem(Warning, ProblemCode::StaleWatchers, text, advice))
+    let fact = format!("the restore to revision {} ran without --notify-clients", restored.revision);
+    let fix = "restart the clients that used the cluster before; this warning ends an hour after the restore";
+    let found = problem(Warning, ProblemCode::StaleWatchers, text, advice);
+    Some(found.summary("clients may keep stale data since the restore", &[&fact], fix))
 }
 
 /// Returns the warning for a plugin that the restore has switched off.
@@ -51,7 +54,10 @@ fn describe_plugin_off(remedies: &Remedies<'_>, off: &SwitchedOff) -> Problem {
     let turn_on = remedies.command(Command::Plugin { action, name });
     let leave_off = remedies.command(Command::Plugin { action: PluginAction::Off, name });
     let advice = format!("run {turn_on}; to leave the plugin off instead, as in a rehearsal, run {leave_off}");
-    problem(Warning, ProblemCode::PluginOff, text, remedies.if_writes_commit(advice))
+    let fix = remedies.if_writes_commit(format!("unless this is a rehearsal, run {turn_on}"));
+    let found = problem(Warning, ProblemCode::PluginOff, text, remedies.if_writes_commit(advice));
+    let found = found.summary(format!("the restore has switched off the plugin {name}"), &[reason], fix);
+    Problem { plugin: name.clone(), ..found }
 }
 
 #[cfg(test)]

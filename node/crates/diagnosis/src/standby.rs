@@ -57,7 +57,8 @@ pub(crate) fn find_bootstrap_risk(remedies: &Remedies<'_>) -> Option<Problem> {
 
     let text = format!("if the first site loses its data, {names} may bootstrap a second cluster beside the standby");
     let advice = "set --initial-cluster-state=existing on those members; this note ends at their next start";
-    Some(problem(Note, ProblemCode::MayBootstrap, text, advice))
+    let found = problem(Note, ProblemCode::MayBootstrap, &text, advice);
+    Some(found.summary("voters could bootstrap a second cluster", &[&text], advice))
 }
 
 /// Returns the state of the survivor of a lost quorum, or `None` if the survivor is not a standby.
@@ -83,10 +84,13 @@ fn find_live_first_site(state: &MemberState) -> Option<Problem> {
         return None;
     }
 
-    let text = format!("has taken over, but {}, so both sides take writes", sign_of_life(state)?);
+    let sign = sign_of_life(state)?;
+    let text = format!("has taken over, but {sign}, so both sides take writes");
     let advice = "stop the former voters or their clients, or restore the network, which stops those voters; they keep \
         their data, and the warning backup-ahead says how to put their writes back";
-    Some(problem(Critical, ProblemCode::SplitBrain, text, advice))
+    let fix = "stop the former voters or their clients; the voters keep their data";
+    let found = problem(Critical, ProblemCode::SplitBrain, text, advice);
+    Some(found.summary("split brain: both sites take writes", &[&sign], fix))
 }
 
 /// Returns a warning if the member is a standby that lags too far, or has never caught up.
@@ -104,13 +108,11 @@ fn find_lag(member: &MemberStatus) -> Option<Problem> {
         }
         Some(_) | None => return None,
     };
-    let advice = format!(
-        "the standby may be catching up after a start; if this lasts, check that the network to {} is fast enough for \
-         the writes, and {}",
-        member.peer_urls.join(","),
-        check_disk_advice(member)
-    );
-    Some(problem(Warning, ProblemCode::StandbyLag, text, advice))
+    let peer_urls = member.peer_urls.join(",");
+    let fix = format!("if this lasts, check that the network to {peer_urls} is fast enough for the writes");
+    let advice = format!("the standby may be catching up after a start; {fix}, and {}", check_disk_advice(member));
+    let found = problem(Warning, ProblemCode::StandbyLag, &text, advice);
+    Some(found.summary("the standby lags", &[&format!("the member {text}")], fix))
 }
 
 /// Returns a problem if a member's `--standby` has no effect because it is a voter, or only part of its effect because
@@ -123,7 +125,10 @@ fn find_ineffective_flag(remedies: &Remedies<'_>, member: &MemberStatus, state: 
         }
         let advice = "if the member is to vote, remove that flag, and restart it; to make it a standby, stop it, run \
             `kuorum member rebuild` with its usual flags, and start it";
-        return Some(problem(Warning, ProblemCode::StandbyVotes, "runs with --standby, but is a voter", advice));
+        let fact = "it runs with --standby, but that flag does not demote a voter, so writes may wait for it";
+        let fix = "stop it, run `kuorum member rebuild` with its usual flags, and start it";
+        let found = problem(Warning, ProblemCode::StandbyVotes, "runs with --standby, but is a voter", advice);
+        return Some(found.summary("the standby is still a voter", &[fact], fix));
     }
 
     // Any member's level counts, because a standby that has just joined has not applied the level yet.
@@ -136,7 +141,9 @@ fn find_ineffective_flag(remedies: &Remedies<'_>, member: &MemberStatus, state: 
         "stays a learner, but --standby is not fully in force below feature level {level}: the member counts against \
          --max-learners, --desired-members must list it, and after a failover the former voters may take writes"
     );
-    Some(problem(Note, ProblemCode::StandbyLevel, text, remedies.next_upgrade_step()))
+    let advice = remedies.next_upgrade_step();
+    let found = problem(Note, ProblemCode::StandbyLevel, text, &advice);
+    Some(found.summary("--standby is not fully in force", &[&format!("it needs feature level {level}")], advice))
 }
 
 /// Returns a note if the cluster has failed over to this member, with the remaining steps back to the first site.
@@ -174,7 +181,11 @@ fn find_failover(remedies: &Remedies<'_>, member: &MemberStatus, state: &MemberS
          delete {marker_file}; otherwise, once the first site is reliable again, take these steps of \"Come back\" in \
          the manual without a pause, since two voters stop if either fails"
     );
-    Some(Problem { steps, ..problem(Note, ProblemCode::FailedOver, text, advice) })
+    let fix = "bring the first site back once it is reliable again, or add voters here";
+    let found = problem(Note, ProblemCode::FailedOver, &text, advice);
+    let found = found.summary("the cluster has failed over to its standby", &[&format!("{name} {text}")], fix);
+    let steps_title = "to come back to the first site, take the steps without a pause".to_owned();
+    Some(Problem { steps, steps_title, ..found })
 }
 
 /// Returns the voters and then the standbys that a failover has dropped, each sorted by name. Plain learners and

@@ -17,6 +17,7 @@ use crate::remedies::Remedies;
 use crate::state_json::state_of;
 
 const TWO_HISTORIES: &str = "follow \"Recover from two histories\" in the manual";
+const SPLIT_BRAIN: &str = "split brain: members have different histories";
 
 /// Copies the leader priority and the standby's lag from a member's state into its status, if it has reported a state.
 pub(crate) fn copy_settings_from_state(member: &mut MemberStatus) {
@@ -107,31 +108,52 @@ fn find_leftover_force(remedies: &Remedies<'_>, state: &MemberState) -> Option<P
              --notify-clients; otherwise remove those flags"
         )
     };
-    Some(problem(Note, ProblemCode::LeftoverForce, text, advice))
+    let fact = "an earlier start already used that flag, so no member was dropped";
+    let found = problem(Note, ProblemCode::LeftoverForce, text, advice);
+    Some(found.summary("--force-new-cluster was ignored", &[fact], "remove that flag and --notify-clients"))
 }
 
 /// Returns a problem if the member waits instead of serving, or is in conflict with a peer.
 fn find_wait(state: &MemberState) -> Option<Problem> {
-    let situation = match state.phase {
-        Phase::NoData => "runs without data, and waits to join",
-        Phase::Corrupt => "runs with corrupt data, and waits",
-        Phase::Excluded => "runs with data that its peers do not accept, and waits",
-        Phase::Starting => "is starting",
-        Phase::NoLeader | Phase::Running if state.wait_report.is_some() => "is in conflict with a peer",
+    let (situation, headline) = match state.phase {
+        Phase::NoData => ("runs without data, and waits to join", "running without data, and waiting to join"),
+        Phase::Corrupt => ("runs with corrupt data, and waits", "not serving, because of corrupt data"),
+        Phase::Excluded => {
+            ("runs with data that its peers do not accept, and waits", "not serving, because peers refuse the data")
+        }
+        Phase::Starting => ("is starting", "still starting"),
+        Phase::NoLeader | Phase::Running if state.wait_report.is_some() => {
+            ("is in conflict with a peer", "in conflict with a peer")
+        }
         Phase::NoLeader | Phase::Running => return None,
     };
     let Some(wait) = &state.wait_report else {
         let advice = "keep the member's data directory; its log says what it waits for";
-        return Some(problem(Warning, ProblemCode::MemberWaiting, situation, advice));
+        return Some(problem(Warning, ProblemCode::MemberWaiting, situation, advice).summary(headline, &[], advice));
     };
 
     let advice = pods::conflict_advice(state).unwrap_or_else(|| wait.remedy.clone());
+    let fix = first_sentence(&advice).to_owned();
     // After a failover, clients that still have the old endpoints write to the other side of the conflict.
     let serves_after_failover = state.phase == Phase::Running && !state.failed_over_from.is_empty();
     if wait.is_split_brain || serves_after_failover {
-        return Some(problem(Critical, ProblemCode::SplitBrain, &wait.reason, advice));
+        let found = problem(Critical, ProblemCode::SplitBrain, &wait.reason, advice);
+        return Some(found.summary(SPLIT_BRAIN, &[&wait.reason], fix));
     }
-    Some(problem(Warning, ProblemCode::MemberWaiting, format!("{situation}: {}", wait.reason), advice))
+    let found = problem(Warning, ProblemCode::MemberWaiting, format!("{situation}: {}", wait.reason), advice);
+    Some(found.summary(headline, &[&wait.reason], fix))
+}
+
+/// Returns the first sentence of a waiting member's remedy, which is the step that loses least.
+pub(crate) fn first_sentence(remedy: &str) -> &str {
+    for (position, _) in remedy.match_indices(". ") {
+        let sentence = &remedy[..position];
+        let is_inside_command = sentence.matches('`').count() % 2 == 1;
+        if !is_inside_command {
+            return sentence;
+        }
+    }
+    remedy
 }
 
 /// Returns the problem for former data that a member has set aside. It is the more severe, the surer it is that the
@@ -150,20 +172,36 @@ fn describe_set_aside_copy(remedies: &Remedies<'_>, state: &MemberState, copy: &
     };
     let text = format!("has set aside its former data, at {revision}, in {path} ({reason}); {verdict}");
 
+    let headline = match coverage {
+        Coverage::Pending | Coverage::Complete => "former data was set aside",
+        Coverage::Unproved(_) => "the cluster may lack writes of set-aside data",
+        Coverage::Lacking(_) => "the cluster lacks writes of set-aside data",
+    };
+    let facts: &[&str] = &[&format!("a rebuild has kept {path}"), &verdict];
+
     if let Some(pod) = &state.pod {
-        return problem(severity, ProblemCode::SetAside, text, pods::set_aside_advice(pod.named(&state.name), path));
+        let advice = pods::set_aside_advice(pod.named(&state.name), path);
+        return problem(severity, ProblemCode::SetAside, text, &advice).summary(headline, facts, advice);
     }
 
     let dir_name = Path::new(path).file_name().unwrap_or_default().to_string_lossy();
     let file = &format!("./{}-{dir_name}.db", state.name.replace('/', "-"));
     let salvage = Command::Salvage { file, data_dir: path, wal_dir: None };
     let diff = remedies.command(Command::KeysDiff { from: file });
+    let salvage_then_diff = format!("`{salvage}` and {diff}");
     let advice = format!(
         "on the member's machine, `{salvage}` turns the copy into a snapshot, and {diff} lists the keys that differ; \
          see \"Recover data that was set aside\" in the manual; once you need nothing from the copy, delete that \
          directory, which ends this report"
     );
-    problem(severity, ProblemCode::SetAside, text, advice)
+    let fix = match coverage {
+        Coverage::Pending => "wait for the comparison".to_owned(),
+        Coverage::Complete => "delete that directory once you need nothing from it".to_owned(),
+        Coverage::Unproved(_) | Coverage::Lacking(_) => {
+            format!("on the member's machine, list those writes with {salvage_then_diff}")
+        }
+    };
+    problem(severity, ProblemCode::SetAside, text, advice).summary(headline, facts, fix)
 }
 
 /// Returns a split brain for the first two members whose data can never be merged, or `None` if there are no such two.
@@ -186,7 +224,8 @@ fn describe_split(one: &MemberState, other: &MemberState) -> Option<Problem> {
     let text = format!("{} and {} have different histories: {effect}", describe_side(one)?, describe_side(other)?);
 
     if one.pod.is_some() && other.pod.is_some() {
-        return Some(problem(Critical, ProblemCode::SplitBrain, text, pods::TWO_HISTORIES));
+        let found = problem(Critical, ProblemCode::SplitBrain, &text, pods::TWO_HISTORIES);
+        return Some(found.summary(SPLIT_BRAIN, &[&text], pods::TWO_HISTORIES));
     }
     Some(split_brain(text))
 }
@@ -212,7 +251,7 @@ pub fn split_brain_with(status: &ClusterStatusResponse, url: &str, other: &Clust
 
 fn split_brain(text: String) -> Problem {
     let advice = format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}");
-    problem(Critical, ProblemCode::SplitBrain, text, advice)
+    problem(Critical, ProblemCode::SplitBrain, &text, &advice).summary(SPLIT_BRAIN, &[&text], advice)
 }
 
 /// Returns a problem if a member has applied at least as many Raft entries as another, but has a lower revision. The
@@ -228,14 +267,16 @@ pub(crate) fn find_diverged_revisions(remedies: &Remedies<'_>) -> Option<Problem
     for one in &positions {
         for other in &positions {
             if one.applied.index >= other.applied.index && one.applied.revision < other.applied.revision {
-                let text = format!("the members' data differ: {}, but {}", one.describe(), other.describe());
+                let headline = "the members' data differ";
+                let fact = format!("{}, but {}", one.describe(), other.describe());
                 let advice = format!(
                     "each member may have acknowledged writes that the other does not have, so stop the clients, save \
                      both with {} and {}, and {TWO_HISTORIES}",
                     one.save_command(remedies),
                     other.save_command(remedies)
                 );
-                return Some(problem(Critical, ProblemCode::Diverged, text, advice));
+                let found = problem(Critical, ProblemCode::Diverged, format!("{headline}: {fact}"), advice);
+                return Some(found.summary(headline, &[&fact], format!("stop the clients, and {TWO_HISTORIES}")));
             }
         }
     }

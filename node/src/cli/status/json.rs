@@ -1,21 +1,25 @@
 //! The status as JSON, for `kuorum status --output json`.
 
+use std::collections::BTreeSet;
+
 use kuorum_client::output;
-use kuorum_diagnosis::{history_id, sentence_of, state_of};
+use kuorum_diagnosis::{ProblemCode, history_id, state_of};
 use kuorum_member::member_state::SetAsideCopy;
 use kuorum_proto::kuorum::v1::{
     Backup, CertificateStatus, ClusterAlarm, ClusterEvent, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem,
+    ProblemGroup, Severity,
 };
 use serde_json::{Value, json};
 
 use super::copies::copy_json;
-use super::{backups, expiry_text, role, runbook_of, severity_text};
+use super::{backups, event_sentence, expiry_text, role, runbook_of, severity_text};
 
 /// Returns the whole status. `unknown` has the failures of the endpoints that could not be asked.
 pub(super) fn status_json(status: &ClusterStatusResponse, unknown: &[String]) -> Value {
     json!({
         "health": severity_text(status.health()),
-        "problems": Value::from_iter(status.problems.iter().map(problem_json)),
+        "groups": Value::from_iter(status.groups.iter().map(group_json)),
+        "problems": Value::from_iter(status.problems.iter().map(|problem| problem_json(problem, &status.groups))),
         "unknown": unknown,
         "events": Value::from_iter(status.events.iter().map(event_json)),
         "cluster_id": format!("{:x}", status.cluster_id),
@@ -32,12 +36,35 @@ pub(super) fn status_json(status: &ClusterStatusResponse, unknown: &[String]) ->
     })
 }
 
-/// Returns one problem. The member is null for a problem of the whole cluster.
-fn problem_json(problem: &Problem) -> Value {
-    let member = if problem.member.is_empty() { None } else { Some(&problem.member) };
+/// Returns one cause. Its problems are in `problems`, so it has only the codes of its consequences.
+fn group_json(group: &ProblemGroup) -> Value {
+    let consequences = BTreeSet::from_iter(group.consequences.iter().map(|problem| &problem.code));
     json!({
-        "severity": severity_text(problem.severity()),
+        "severity": severity_text(group.severity()),
+        "code": group.code,
+        "members": group.members,
+        "headline": group.headline,
+        "facts": group.facts,
+        "fix": group.fix,
+        "consequences": consequences,
+    })
+}
+
+/// Returns one problem. The member is null for a problem of the whole cluster.
+fn problem_json(problem: &Problem, groups: &[ProblemGroup]) -> Value {
+    let member = if problem.member.is_empty() { None } else { Some(&problem.member) };
+    let cause = groups.iter().find(|group| group.consequences.contains(problem)).map(|group| group.code.as_str());
+
+    // One fault of a shared backup target shows on every member, under several codes. Only its cause is a warning.
+    let follows_from_target = matches!(
+        cause.and_then(ProblemCode::parse),
+        Some(ProblemCode::BackupFailed | ProblemCode::BackupLost | ProblemCode::BackupTail)
+    );
+    let is_repetition = follows_from_target && problem.plugin.is_empty();
+    json!({
+        "severity": severity_text(if is_repetition { Severity::Note } else { problem.severity() }),
         "code": problem.code,
+        "cause": cause,
         "member": member,
         "text": problem.text,
         "advice": problem.advice,
@@ -47,7 +74,13 @@ fn problem_json(problem: &Problem) -> Value {
 }
 
 fn event_json(event: &ClusterEvent) -> Value {
-    json!({ "at_ms": event.at_ms, "kind": event.kind, "text": event.text, "sentence": sentence_of(event) })
+    json!({
+        "at_ms": event.at_ms,
+        "kind": event.kind,
+        "text": event.text,
+        "sentence": event_sentence(event),
+        "is_folded": event.is_folded
+    })
 }
 
 fn alarm_json(alarm: &ClusterAlarm) -> Value {

@@ -4,34 +4,52 @@
 
 use kuorum_base::command::{self, ClusterCall, PodName};
 use kuorum_base::environment::nonempty_variable;
+use kuorum_client::access::DEFAULT_ENDPOINT;
 use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::login::{Login, USER_VARIABLE};
+use kuorum_client::output::OutputFormat;
+use kuorum_client::tls::ClientTls;
 use kuorum_diagnosis::state_of;
 use kuorum_member::pod;
 use kuorum_proto::kuorum::v1::ClusterStatusResponse;
 
 /// How and where the operator has run `kuorum status`.
+#[derive(Clone, Copy)]
 struct Caller<'a> {
     members: &'a ClusterEndpoints,
     /// Reads an environment variable. An empty one counts as unset.
     variable: &'a dyn Fn(&str) -> Option<String>,
     /// Set if the command runs in the pod of a member. The operator's shell is then outside.
     pod: Option<PodName<'a>>,
+    flags: Flags,
+}
+
+/// Which flags a command gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Flags {
+    /// Only those that the operator's environment does not supply.
+    Missing,
+    /// Also its endpoints and TLS files, since a program may run the command in another environment.
+    All,
 }
 
 /// Adds the operator's TLS flags and user to the commands in all problems. In a pod, wraps them in `kubectl exec`.
-pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndpoints) {
+pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndpoints, format: OutputFormat) {
     // This command runs in a member's pod if a member of the same StatefulSet reports a pod.
     let pod_name = nonempty_variable(pod::NAME_VARIABLE).unwrap_or_default();
     let mut states = status.members.iter().filter_map(state_of);
     let sibling = states.find(|state| state.name == pod_name || pod::are_siblings(&state.name, &pod_name));
     let pod = sibling.and_then(|state| state.pod);
-    let caller = Caller { members, variable: &nonempty_variable, pod: pod.as_ref().map(|pod| pod.named(&pod_name)) };
+    let pod = pod.as_ref().map(|pod| pod.named(&pod_name));
+    let caller = Caller { members, variable: &nonempty_variable, pod, flags: Flags::Missing };
+    let advice_flags = if format == OutputFormat::Json { Flags::All } else { Flags::Missing };
 
     for problem in &mut status.problems {
-        problem.advice = caller.complete_all(&problem.advice);
+        problem.fix = caller.complete_all(&problem.fix);
+        problem.advice = Caller { flags: advice_flags, ..caller }.complete_all(&problem.advice);
+        // The steps of a recovery are taken on several machines.
         for step in &mut problem.steps {
-            *step = caller.complete_all(step);
+            *step = Caller { flags: Flags::All, ..caller }.complete_all(step);
         }
     }
 }
@@ -57,16 +75,38 @@ impl Caller<'_> {
             flags += " --insecure-skip-tls-verify=true";
         }
 
+        let part = if self.supplies_endpoints(&call) { call.command } else { part };
         let asks_for_password = !call.is_etcdctl && matches!(self.members.login, Login::User { .. });
         match self.pod {
             Some(pod) if asks_for_password => pod.exec_with_terminal(format!("{part}{flags}")),
             Some(pod) => pod.exec(format!("{part}{flags}")),
             // The variable may name another cluster, so the command overrides it.
-            None if self.is_set_by_variable(&call, "endpoints") => {
+            None if self.is_set_by_variable(&call, "endpoints") && !self.supplies_endpoints(&call) => {
                 format!("ETCDCTL_ENDPOINTS={} {}{flags}", call.endpoints, call.command)
             }
             None => format!("{part}{flags}"),
         }
+    }
+
+    /// Returns true if the call reaches the right member without `--endpoints`, by a variable or by the default.
+    fn supplies_endpoints(&self, call: &ClusterCall<'_>) -> bool {
+        if self.flags == Flags::All {
+            return false;
+        }
+        let variable = (self.variable)(if call.is_etcdctl { "ETCDCTL_ENDPOINTS" } else { "KUORUM_ENDPOINTS" });
+        let listed = variable.as_deref().unwrap_or(DEFAULT_ENDPOINT);
+
+        // Without a scheme, an endpoint uses TLS only if the command has a TLS flag.
+        let tls = &self.members.access.tls;
+        let has_tls_flag = tls.authorities.is_some() || tls.when_calling.is_some() || tls.believes_anyone;
+        let access = ClientTls { tls: tls.clone(), uses_tls: has_tls_flag };
+        let supplied: Vec<_> = listed.split(',').map(|endpoint| access.url(endpoint)).collect();
+
+        if supplied.join(",") == call.endpoints {
+            return true;
+        }
+        // `kuorum` finds a member that serves among its endpoints.
+        call.is_for_any_member() && supplied == self.members.endpoints
     }
 
     /// Returns true if the call is to etcdctl, and the variable for this flag is set. etcdctl then refuses the flag.
@@ -91,9 +131,10 @@ impl Caller<'_> {
             let path = path.to_string_lossy();
 
             // A pod sets these variables for every `kuorum` command in it.
+            let reads_variables = !call.is_etcdctl && (self.flags == Flags::Missing || self.pod.is_some());
             let kuorum_default = (self.variable)(&format!("KUORUM_{}", flag.to_uppercase()));
-            let is_pod_default = self.pod.is_some() && !call.is_etcdctl && kuorum_default.as_deref() == Some(&path);
-            if !is_pod_default && !self.is_set_by_variable(call, flag) {
+            let is_supplied = reads_variables && kuorum_default.as_deref() == Some(&path);
+            if !is_supplied && !self.is_set_by_variable(call, flag) {
                 flags += &format!(" {}", command::flag(flag, &path));
             }
         }
@@ -124,7 +165,6 @@ impl Caller<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kuorum_client::tls::ClientTls;
     use kuorum_config::SecurityConfig;
 
     use super::*;
@@ -137,7 +177,7 @@ mod tests {
         let members = ClusterEndpoints { endpoints: Vec::new(), access, login, timeout: Default::default() };
         let value = |name: &str| if name == USER_VARIABLE { "root:secret" } else { "my ca" }.to_owned();
         let variable = |name: &str| set.contains(&name).then(|| value(name));
-        let caller = Caller { members: &members, variable: &variable, pod };
+        let caller = Caller { members: &members, variable: &variable, pod, flags: Flags::All };
         ["etcdctl a --endpoints=e", "kuorum b --endpoints=e"].map(|command| caller.complete(command))
     }
 
@@ -154,6 +194,41 @@ mod tests {
         assert_eq!(etcdctl, "ETCDCTL_ENDPOINTS=e etcdctl a");
         let login = Login::User { name: "ann".to_owned(), password: "secret".to_owned() };
         assert!(check(login, None, &[]).iter().all(|command| command.ends_with("'my ca' --user=ann")));
+    }
+
+    /// Completes a command for an operator who has named `endpoints`, in a shell with these variables.
+    fn in_shell(endpoints: &[&str], variables: &[(&str, &str)], command: &str) -> String {
+        let authorities = variables.iter().find(|(name, _)| *name == "KUORUM_CACERT").map(|(_, file)| file.into());
+        let uses_tls = authorities.is_some();
+        let access = ClientTls { tls: SecurityConfig { authorities, ..Default::default() }, uses_tls };
+        let endpoints = endpoints.iter().map(|endpoint| access.url(endpoint)).collect();
+        let members = ClusterEndpoints { endpoints, access, login: Login::Variable, timeout: Default::default() };
+        let variable =
+            |wanted: &str| variables.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.to_string());
+        Caller { members: &members, variable: &variable, pod: None, flags: Flags::Missing }.complete(command)
+    }
+
+    #[test]
+    fn a_command_repeats_nothing_that_the_environment_supplies() {
+        let top = "kuorum top --endpoints=https://b:1";
+        let variables = [("KUORUM_ENDPOINTS", "a:1,b:1"), ("KUORUM_CACERT", "ca.pem")];
+        assert_eq!(in_shell(&["a:1", "b:1"], &variables, top), "kuorum top");
+        let disarm = "etcdctl alarm disarm --endpoints=http://127.0.0.1:2379";
+        assert_eq!(in_shell(&["127.0.0.1:2379"], &[], disarm), "etcdctl alarm disarm");
+        let variables = [("ETCDCTL_ENDPOINTS", "127.0.0.1:2379")];
+        assert_eq!(in_shell(&["127.0.0.1:2379"], &variables, disarm), "etcdctl alarm disarm");
+    }
+
+    #[test]
+    fn a_command_keeps_endpoints_that_the_environment_would_get_wrong() {
+        let variables = [("KUORUM_ENDPOINTS", "a:1,b:1")];
+        for (endpoints, command) in [
+            (&["other:1"][..], "kuorum top --endpoints=http://other:1"),
+            (&["a:1", "b:1"], "kuorum backup now --endpoints=http://b:1"),
+            (&["a:1", "b:1"], "etcdctl alarm disarm --endpoints=http://a:1"),
+        ] {
+            assert_eq!(in_shell(endpoints, &variables, command), command);
+        }
     }
 
     #[test]

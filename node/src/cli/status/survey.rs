@@ -17,14 +17,14 @@ use kuorum_client::connection::{ClusterEndpoints, MemberConnection, NoLogin};
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer, Probe};
 use kuorum_client::race::{Candidate, Finish, race};
-use kuorum_diagnosis::{ProblemCode, assess_states, commits_writes, problem, reassess, split_brain_with};
+use kuorum_diagnosis::{
+    NO_QUORUM_HEADLINE, ProblemCode, assess_states, commits_writes, problem, reassess, split_brain_with,
+};
 use kuorum_member::member_state::Phase;
 use kuorum_proto::kuorum::v1::monitor_client::MonitorClient;
 use kuorum_proto::kuorum::v1::{ClusterStatusRequest, ClusterStatusResponse, Problem, Severity};
 use tokio::time::sleep;
 use tonic::Code;
-
-use super::printed_commands;
 
 /// The time that a member gets to begin serving, since it may have just started.
 const START_GRACE: Duration = Duration::from_secs(2);
@@ -88,7 +88,6 @@ pub(super) async fn survey(members: &ClusterEndpoints) -> Result<Survey> {
         status.problems.insert(0, split_brain);
     }
 
-    printed_commands::complete(status, members);
     Ok(survey)
 }
 
@@ -287,6 +286,8 @@ fn status_without_login(text: String) -> ClusterStatusResponse {
     let advice = "name all members in --endpoints, since others may serve; if none does, start those that are down, \
         and check the network and the disks; the metric kuorum_problem names the cause, and root's client certificate \
         needs no login";
-    let no_quorum = problem(Severity::Critical, ProblemCode::NoQuorum, text, advice);
+    let fix = "start the members that are down; name all members in --endpoints to see which";
+    let no_quorum = problem(Severity::Critical, ProblemCode::NoQuorum, &text, advice);
+    let no_quorum = no_quorum.summary(NO_QUORUM_HEADLINE, &[&text], fix);
     ClusterStatusResponse { health: no_quorum.severity, problems: vec![no_quorum], ..Default::default() }
 }

@@ -1,26 +1,24 @@
-//! The status as text for a terminal: the members, the facts about the cluster, the events, and the problems.
-
-use std::collections::BTreeSet;
+//! The status as text for a terminal: the members, the facts about the cluster, and the events.
 
 use kuorum_base::clock::date;
 use kuorum_client::output;
 use kuorum_client::units::{size_text, time_text};
-use kuorum_diagnosis::{ProblemCode, sentence_of, shared_certificate_text, state_of};
+use kuorum_diagnosis::{ProblemCode, state_of};
 use kuorum_member::member_state::Phase;
 use kuorum_proto::kuorum::v1::{
     ClusterEvent, ClusterStatusResponse, MemberReport, MemberStatus, PolicyStatus, Problem, Severity,
 };
 
 use super::copies::copy_lines;
-use super::{backups, expiry_text, role, runbook_of, severity_text};
+use super::{Detail, backups, event_sentence, expiry_text, role, severity_text};
 
 const MEMBER_HEADINGS: [&str; 9] = ["MEMBER", "ROLE", "BUILD", "LAG", "SIZE", "QUOTA", "DISK FREE", "FSYNC P99", "UP"];
 const STATE_HEADINGS: [&str; 5] = ["MEMBER", "STATE", "TERM", "LAST INDEX", "REVISION"];
 /// Stands in a cell whose value the member has not reported.
 const NOT_REPORTED: &str = "-";
 
-/// Prints everything but the problems.
-pub(super) fn show_cluster(status: &ClusterStatusResponse) {
+/// Prints the health of the cluster, and a row for each member.
+pub(super) fn show_members(status: &ClusterStatusResponse, detail: Detail) {
     if status.members.is_empty() {
         output::line("the members and their state are unknown");
         return;
@@ -38,16 +36,29 @@ pub(super) fn show_cluster(status: &ClusterStatusResponse) {
 
     output::line("");
     output::headed_table(&MEMBER_HEADINGS, status.members.iter().map(member_row));
-    if status.problems.iter().any(needs_states) {
+    if detail == Detail::Full && status.problems.iter().any(needs_states) {
         show_states(status);
     }
+}
 
-    output::line("");
-    output::table(facts(status).into_iter().map(|(label, text)| vec![label.to_owned(), text]).collect());
+/// Prints the facts about the cluster as a whole. In brief, those are only the copies that are under way.
+pub(super) fn show_facts(status: &ClusterStatusResponse, detail: Detail) {
+    let is_served = status.member_id != 0;
+    let mut facts = if is_served && detail == Detail::Full { facts(status) } else { Vec::new() };
+    for line in copy_lines(status) {
+        facts.push(("under way:", line));
+    }
 
-    if !status.events.is_empty() {
+    if !facts.is_empty() {
         output::line("");
-        output::headed_table(&["WHEN", "KIND", "EVENT"], status.events.iter().map(event_row));
+        output::table(facts.into_iter().map(|(label, text)| vec![label.to_owned(), text]).collect());
+    }
+}
+
+pub(super) fn show_events(events: &[ClusterEvent]) {
+    if !events.is_empty() {
+        output::line("");
+        output::headed_table(&["WHEN", "KIND", "EVENT"], events.iter().map(event_row));
     }
 }
 
@@ -62,7 +73,13 @@ fn needs_states(problem: &Problem) -> bool {
 /// Returns a member's cells under [`MEMBER_HEADINGS`].
 fn member_row(member: &MemberStatus) -> Vec<String> {
     let is_waiting = member.report.is_none() && state_of(member).is_some_and(|state| state.phase != Phase::Running);
-    let role = if is_waiting { "waiting" } else { role(member) };
+    let role = if is_waiting {
+        "waiting"
+    } else if member.runs_etcd {
+        "runs etcd"
+    } else {
+        role(member)
+    };
     let mut row = vec![member.name.clone(), role.to_owned(), build_text(member)];
 
     if let Some(report) = &member.report {
@@ -149,7 +166,7 @@ fn phase_text(phase: Phase) -> &'static str {
 }
 
 fn event_row(event: &ClusterEvent) -> Vec<String> {
-    vec![date::text(event.at_ms), event.kind.clone(), sentence_of(event)]
+    vec![date::text(event.at_ms), event.kind.clone(), event_sentence(event)]
 }
 
 /// Returns the label and the text of each line about the cluster as a whole.
@@ -173,10 +190,6 @@ fn facts(status: &ClusterStatusResponse) -> Vec<(&'static str, String)> {
         preferred.map(|member| format!("{} has {}", member.name, member.leader_priority)).collect();
     if !priorities.is_empty() {
         facts.push(("leader priority:", priorities.join(", ")));
-    }
-
-    for line in copy_lines(status) {
-        facts.push(("under way:", line));
     }
     facts
 }
@@ -234,55 +247,6 @@ fn standby_lag_text(standby: &MemberStatus) -> String {
     };
     let tenths = lag_ms.div_ceil(100);
     format!("{} lags by {}.{} s", standby.name, tenths / 10, tenths % 10)
-}
-
-/// Prints each problem with its advice, its steps and its entry in the manual.
-pub(super) fn show_problems(problems: &[Problem]) {
-    // A remedy that several members share is to be run once, so it is printed once.
-    for group in headlines(problems).chunk_by(|(one, _), (next, _)| one.advice == next.advice) {
-        output::line("");
-        for (problem, headline) in group {
-            output::line(&format!("{}: {headline}", severity_text(problem.severity())));
-        }
-
-        let (first, _) = group[0];
-        output::line(&format!("  to do: {}", first.advice));
-        for (position, step) in first.steps.iter().enumerate() {
-            output::line(&format!("    {}. {step}", position + 1));
-        }
-
-        let runbooks: BTreeSet<_> = group.iter().map(|(problem, _)| runbook_of(problem)).collect();
-        for runbook in runbooks {
-            output::line(&format!("  see: {runbook}"));
-        }
-    }
-}
-
-/// Returns each problem with the line that states it. A certificate that several members share gets only one line.
-fn headlines(problems: &[Problem]) -> Vec<(&Problem, String)> {
-    let mut lines = Vec::new();
-    for (position, problem) in problems.iter().enumerate() {
-        let alike = problems.iter().filter(|other| has_same_wording(other, problem));
-        let members: Vec<_> = alike.map(|other| other.member.as_str()).collect();
-
-        if members.len() > 1
-            && let Some(text) = shared_certificate_text(problem)
-        {
-            let is_first = !problems[..position].iter().any(|earlier| has_same_wording(earlier, problem));
-            if is_first {
-                lines.push((problem, format!("members {}: {text}", members.join(", "))));
-            }
-        } else if problem.member.is_empty() {
-            lines.push((problem, problem.text.clone()));
-        } else {
-            lines.push((problem, format!("member {}: {}", problem.member, problem.text)));
-        }
-    }
-    lines
-}
-
-fn has_same_wording(one: &Problem, other: &Problem) -> bool {
-    one.text == other.text && one.advice == other.advice
 }
 
 /// Prints why endpoints gave no status. One of them may reach a quorum that the status above does not show.

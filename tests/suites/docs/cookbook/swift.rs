@@ -74,7 +74,8 @@ async fn no_key_leaks_through_a_load_a_rotation_a_rollback_and_a_restore() {
     assert!(refused.code == 1 && refused.err.contains("401 Unauthorized"), "{refused:?}");
     // The operator forgets the quotes around the new key.
     write_private(credentials.as_ref(), &format!("[swift]\nbearer = {PLANTED}\n"));
-    let names_file = |terminal: &mut Terminal| terminal.run(&["status", &endpoints]).out.contains("toml: line 2");
+    let names_file =
+        |terminal: &mut Terminal| terminal.run(&["status", "--verbose", &endpoints]).out.contains("toml: line 2");
     eventually!(every = POLL, names_file(&mut terminal), "status does not name the invalid file");
     swift.write_credentials(credentials.as_ref());
     eventually!(every = POLL, !names_file(&mut terminal), "status still names the corrected file");

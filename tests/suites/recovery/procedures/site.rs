@@ -181,7 +181,7 @@ impl Site {
 
     /// The output of `kuorum status`, with each problem and each step on one line.
     pub(super) fn status(&self) -> String {
-        self.shell(&format!("kuorum status {}", self.endpoints(0..LEARNER + 1))).stdout
+        self.shell(&format!("kuorum status --verbose {}", self.endpoints(0..LEARNER + 1))).stdout
     }
 
     pub(super) async fn status_with(&self, words: &str) -> String {

@@ -226,7 +226,7 @@ pub(crate) async fn identity(
 ) -> Result<IdentityResponse> {
     let health = node.monitor.health();
     let severity = health.as_ref().map(|health| health.severity);
-    let problem = health.and_then(|health| health.problem);
+    let (problem, group) = health.map(|health| (health.problem, health.group)).unwrap_or_default();
     // Reads go on while disks hang.
     let is_stalled = problem.as_ref().and_then(ProblemCode::of) == Some(ProblemCode::Stalled)
         || if request.checks_reads { !serves_reads(&node).await } else { node.consensus.status().leader.is_none() };
@@ -252,6 +252,7 @@ pub(crate) async fn identity(
             knows_writable,
             health: severity.map(Into::into),
             problem: problem.filter(|_| is_root),
+            group: group.filter(|_| is_root),
             user: permit.author.user,
             is_root,
             member,

@@ -380,7 +380,7 @@ impl WaitReason {
                     None => "give all members a new --initial-cluster-token".to_owned(),
                 };
                 format!(
-                    "stop all members first. To restore those writes too, give --restore-from the value of \
+                    "stop all members, and to restore those writes too, give --restore-from the value of \
                      --backup-to. To give them up and restore the older state, {accept}"
                 )
             }

@@ -49,7 +49,7 @@ impl EventLog {
             at_ms: unix_ms(),
             kind: kind.to_owned(),
             text: text.chars().take(TEXT_CHARS_MAX).collect(),
-            sentence: String::new(),
+            ..ClusterEvent::default()
         });
         let surplus = events.iter().filter(|event| event.kind == kind).count().saturating_sub(EVENTS_PER_KIND_MAX);
         events.extract_if(.., |event| event.kind == kind).take(surplus).for_each(drop);

@@ -7,7 +7,7 @@ use kuorum_base::metrics;
 use kuorum_diagnosis::{OpenProblem, ProblemChange, ProblemCode, open_problems, reported_problems, state_of};
 use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
-    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, Severity,
+    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, ProblemGroup, Severity,
 };
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
@@ -41,6 +41,8 @@ pub(super) struct Health {
     pub(super) severity: Severity,
     /// The worst problem, if it is a warning or worse.
     pub(super) problem: Option<Problem>,
+    /// The same for the causes.
+    pub(super) group: Option<ProblemGroup>,
 }
 
 #[derive(Default)]
@@ -169,7 +171,8 @@ impl Monitor {
 impl Health {
     fn of(status: &ClusterStatusResponse) -> Self {
         let worst = status.problems.first().filter(|problem| problem.severity() >= Severity::Warning);
-        Self { severity: status.health(), problem: worst.cloned() }
+        let group = status.groups.first().filter(|group| group.severity() >= Severity::Warning);
+        Self { severity: status.health(), problem: worst.cloned(), group: group.cloned() }
     }
 }
 

@@ -2,5 +2,6 @@
 
 mod dashboard;
 mod drills;
+mod inhibition;
 mod status_and_top;
 mod waiting_members;

@@ -22,7 +22,7 @@ pub(crate) mod languages;
 mod lifecycle;
 mod machines;
 mod mixed_load;
-mod notices;
+pub(crate) mod notices;
 mod observability;
 mod policy_files;
 mod preview;

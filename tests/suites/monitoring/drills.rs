@@ -1,5 +1,5 @@
-//! A drill provokes problems of `kuorum status` on real members. It sees the status name them and nothing else, sees their alerts
-//! fire, follows the remedy to the letter, and sees health return. `tests/suites/tidy` demands one for each code above a note.
+//! A drill provokes problems of `kuorum status` on real members. It sees the status name them and nothing else, under one
+//! headline, sees their alerts fire, follows the remedy to the letter, and sees health return. `tests/suites/tidy` demands one for each code above a note.
 
 mod random;
 mod site;
@@ -22,7 +22,7 @@ use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, files};
 use serde_json::{Value, json};
 
-use self::site::Site;
+use self::site::{Site, commands_in};
 use crate::cluster::Watching;
 use crate::cluster::closed_peer_port::{close_port, open_port};
 use crate::cluster::moved_peer_urls::move_peer_url;
@@ -32,7 +32,7 @@ use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
-    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload";
+    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload,three-faults";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -76,6 +76,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("old-backup", old_backup().boxed_local()),
         ("unreadable", unreadable_backup().boxed_local()),
         ("backup-tail", backup_tail().boxed_local()),
+        ("three-faults", three_faults().boxed_local()),
     ];
     let wanted = std::env::var("KUORUM_DRILLS").unwrap_or_else(|_| QUICK.to_owned());
     let drills =
@@ -325,6 +326,15 @@ async fn history() {
     says(&problem, "nothing has ever compacted it");
     site.follows(&problem);
     site.recovers().await;
+
+    // The same again, with only the next step of each status.
+    while client.kv.put(put_of("hot", 300_000, seeds.next().unwrap())).await.is_ok() {}
+    site.sees(&["alarm-nospace"]).await;
+    for _ in ["compact", "defragment", "disarm"] {
+        site.takes_next_step("alarm-nospace");
+    }
+    site.recovers().await;
+
     client.maintenance.alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 7 }).await.unwrap();
     let problem = site.sees(&["alarm"]).await;
     site.follows(&problem);
@@ -438,7 +448,7 @@ async fn corrupt_value() {
         value_repair::flip(&value_repair::place(member, 1));
         member.start();
     }
-    says(&site.sees(&["data-corrupt", "member-unreachable"]).await, "start the members that are down");
+    says(&site.sees_causes(2, &["data-corrupt", "member-unreachable"]).await, "start the members that are down");
     site.cluster.members[2].start();
     site.recovers().await;
     says(&site.status()["events"], "has repaired corrupt values");
@@ -465,7 +475,7 @@ async fn expiry() {
     site.sees(&["certificate-ending"]).await;
     site.cluster.client(0).maintenance.alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 }).await.unwrap();
     // etcdctl needs the operator's certificate.
-    let problem = site.sees(&["alarm-nospace", "certificate-ending"]).await;
+    let problem = site.sees_causes(2, &["alarm-nospace", "certificate-ending"]).await;
     site.follows(&problem);
     site.set(0, "later", true);
     says(&site.sees(&["certificate-expired"]).await["advice"], secured.member.certificate.to_str().unwrap());
@@ -561,7 +571,7 @@ async fn backup_ahead(flags: &[&str]) {
     site.cluster.members[0].flags = own_flags;
     let mut site = site.start().await;
     let problem = site.sees(&["backup-ahead"]).await;
-    assert!(site.run("kuorum status").contains(&format!("see: {}\n", problem["runbook"].as_str().unwrap())));
+    assert!(site.run("kuorum status --verbose").contains(&format!("see: {}\n", problem["runbook"].as_str().unwrap())));
     let (_, rest) = problem["advice"].as_str().unwrap().split_once("--cluster=").unwrap();
     let source = format!("--all --from {} --cluster {}", dir.display(), rest.split(';').next().unwrap());
     assert!(site.run(&format!("kuorum keys diff {source}")).contains("last"));
@@ -639,7 +649,7 @@ async fn mass_deletion() {
     }
     site.run(&enforce(0));
     let problem = site.sees(&["backup-deletion"]).await;
-    let commands = Vec::from_iter(problem["advice"].as_str().unwrap().split('`').skip(1).step_by(2));
+    let commands = commands_in(&problem["advice"]);
     let [stop, accept] = commands[..] else { panic!("{problem}") };
     site.run(stop);
     site.recovers().await;
@@ -679,6 +689,44 @@ async fn backup_tail() {
     let problem = site.sees(&["backup-behind", "backup-failed", "backup-tail"]).await;
     fs::remove_file(&dir).and_then(|()| fs::rename(&away, &dir)).unwrap();
     site.follows(&problem);
+    site.recovers().await;
+}
+
+/// Each unrelated fault adds one headline, and three fit a terminal.
+async fn three_faults() {
+    let target = tempfile::tempdir().unwrap();
+    let [dir, away] = ["backups", "away"].map(|name| target.path().join(name));
+    fs::create_dir(&dir).unwrap();
+    let mut site =
+        Site::started(3, &[&format!("--backup-to={}", dir.display()), "--quota-backend-bytes=4000000"]).await;
+    site.run("kuorum backup now");
+
+    site.cluster.members[2].kill();
+    site.sees(&["member-unreachable"]).await;
+    let mut seeds = 0..;
+    site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
+    while !site.status()["alarms"][0].is_object() {
+        let seed = seeds.next().unwrap();
+        site.cluster.client(0).kv.put(put_of(&seed.to_string(), 500_000, seed)).await.ok();
+    }
+    site.sees_causes(2, &["alarm-nospace", "member-unreachable"]).await;
+    fs::rename(&dir, &away).unwrap();
+    site.run("! kuorum backup now --full");
+    site.sees_causes(3, &["alarm-nospace", "member-unreachable", "backup-failed"]).await;
+
+    // The machine's own disk may be slow, which would be a fourth fault.
+    let printed = site.run("kuorum status");
+    let lines = Vec::from_iter(printed.split("\n\n").filter(|part| !part.contains("the disk is slow")));
+    let screen = lines.join("\n\n");
+    assert!(screen.lines().count() <= 24 && screen.lines().all(|line| line.chars().count() <= 100), "{printed}");
+    assert!(printed.contains("critical: the store is full, and writes are refused (member"), "{printed}");
+    assert!(printed.contains("\n  fix: kuorum quota set ") && !printed.contains("quota set --"), "{printed}");
+
+    site.takes_next_step("alarm-nospace");
+    site.sees_causes(2, &["member-unreachable", "backup-failed"]).await;
+    fs::rename(&away, &dir).unwrap();
+    site.takes_next_step("backup-failed");
+    site.cluster.members[2].start();
     site.recovers().await;
 }
 

@@ -32,8 +32,10 @@ async fn cluster_with(members: usize, home: &Path, server: &str) -> Cluster {
     cluster
 }
 
-async fn start_alertmanager(home: &Path, port: u16) -> KillOnDrop {
-    fs::write(home.join("config.yml"), "route: {receiver: nobody}\nreceivers: [{name: nobody}]").unwrap();
+const NO_RECEIVER: &str = "route: {receiver: nobody}\nreceivers: [{name: nobody}]";
+
+pub(crate) async fn start_alertmanager(home: &Path, port: u16, config: &str) -> KillOnDrop {
+    fs::write(home.join("config.yml"), config).unwrap();
     // Debian's build reads its templates from /usr/share.
     let script = r#"mount --bind "$0/share" /usr/share && exec "$0/bin/prometheus-alertmanager" "$@""#;
     let child = Command::new("unshare")
@@ -53,7 +55,7 @@ async fn start_alertmanager(home: &Path, port: u16) -> KillOnDrop {
 async fn alertmanager_gets_a_warning_and_its_end_across_a_failover_while_a_webhook_hangs() {
     let home = tempfile::tempdir().unwrap();
     let (port, _) = free_ports();
-    let _alertmanager = start_alertmanager(home.path(), port).await;
+    let _alertmanager = start_alertmanager(home.path(), port, NO_RECEIVER).await;
     let alerts = || -> Vec<Value> {
         serde_json::from_str(&Answer::ask(port, "GET", "/api/v2/alerts", "Connection: close\r\n", b"").text()).unwrap()
     };

@@ -51,7 +51,7 @@ fn each_problem_has_a_drill_a_rule_and_a_section() {
     let manual = read("node/docs/troubleshooting.md");
     let codes = problem_codes();
     // The codes that the drills expect, as they stand in the source.
-    let seen: String = drills.split(".sees(&[").skip(1).filter_map(|rest| rest.split(']').next()).collect();
+    let seen: String = drills.split("site.sees").skip(1).filter_map(|rest| rest.split(']').next()).collect();
     assert!(codes.len() > 20, "{codes:?}");
 
     for Code { name: code, severity_max } in codes {

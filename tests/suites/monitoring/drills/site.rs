@@ -39,6 +39,28 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
     return failed;
 }"#;
 
+pub(super) fn commands_in(text: &Value) -> Vec<&str> {
+    text.as_str().unwrap().split('`').skip(1).step_by(2).collect()
+}
+
+/// The groups above a note. A slow disk counts only if it is among `codes`.
+fn causes<'a>(status: &'a Value, codes: &[&str]) -> Vec<&'a Value> {
+    let is_incidental = |group: &Value| group["code"] == "slow-disk" && !codes.contains(&"slow-disk");
+    let groups = status["groups"].as_array().unwrap().iter();
+    groups.filter(|group| group["severity"] != "note" && !is_incidental(group)).collect()
+}
+
+/// Checks that a cause has a short headline, at most two facts, and a fix.
+fn check_shape(group: &Value, status: &Value) {
+    let headline = format!("{}: {}", group["severity"].as_str().unwrap(), group["headline"].as_str().unwrap());
+    assert!(headline.chars().count() <= 80 && !headline.ends_with("..."), "{group}");
+    assert!(group["facts"].as_array().unwrap().len() <= 2 && group["fix"] != "", "{group}");
+    for code in group["consequences"].as_array().unwrap() {
+        let mut problems = status["problems"].as_array().unwrap().iter();
+        assert!(problems.any(|problem| problem["code"] == *code && problem["cause"] == group["code"]), "{status}");
+    }
+}
+
 pub(super) struct Site {
     pub(super) cluster: Cluster,
     metrics_ports: Vec<u16>,
@@ -113,8 +135,9 @@ impl Site {
             let is_true = |problem: &Value| {
                 problem["severity"] == "note" || codes.iter().chain([&ignored]).any(|code| problem["code"] == *code)
             };
-            let is_named =
-                |code: &&str| problems.iter().any(|problem| problem["code"] == *code && problem["severity"] != "note");
+            // The consequences of a failing backup target are listed as notes.
+            let counts = |problem: &Value| problem["severity"] != "note" || !problem["cause"].is_null();
+            let is_named = |code: &&str| problems.iter().any(|problem| problem["code"] == *code && counts(problem));
             if !status.is_null() && problems.iter().all(is_true) && codes.iter().all(is_named) {
                 return status;
             }
@@ -123,10 +146,20 @@ impl Site {
         }
     }
 
-    /// Sees the status name exactly these problems, and the alert of each fire. Returns the first, of which all have one remedy.
+    /// Sees the status name exactly these problems under one headline, and the alert of each fire. Returns the first problem.
     pub(super) async fn sees(&mut self, codes: &[&str]) -> Value {
+        self.sees_causes(1, codes).await
+    }
+
+    /// Like [`Site::sees`], for unrelated faults at once.
+    pub(super) async fn sees_causes(&mut self, count: usize, codes: &[&str]) -> Value {
         // The machine's own disk may be slow.
         let status = self.becomes(codes, "slow-disk").await;
+        let causes = causes(&status, codes);
+        assert_eq!(causes.len(), count, "{}", status["groups"]);
+        causes.into_iter().for_each(|group| check_shape(group, &status));
+        eprintln!("{}", self.run("kuorum status"));
+
         let deadline = HangDeadline::after(SEEN_WITHIN);
         // A member without a quorum can't tell whether it or its peers are cut off, so it blames none of them.
         let is_exported = |code: &&str| *code != "member-unreachable" || !codes.contains(&"no-quorum");
@@ -171,9 +204,18 @@ impl Site {
 
     /// Runs each command of a problem's advice, to the letter. Returns what they print.
     pub(super) fn follows(&self, problem: &Value) -> String {
-        let commands = Vec::from_iter(problem["advice"].as_str().unwrap().split('`').skip(1).step_by(2));
+        let commands = commands_in(&problem["advice"]);
         assert!(!commands.is_empty(), "{problem}");
         commands.into_iter().map(|command| self.run(command)).collect()
+    }
+
+    /// Runs the one command of a cause's fix, as an operator does who reads nothing else.
+    pub(super) fn takes_next_step(&self, code: &str) {
+        let status = self.status();
+        // The step before may have been enough.
+        let Some(group) = causes(&status, &[]).into_iter().find(|group| group["code"] == code) else { return };
+        let [command] = commands_in(&group["fix"])[..] else { panic!("{group}") };
+        self.run(command);
     }
 
     /// Sees health return, and a write commit. A disk counts as slow for a minute after one long fsync, so that is not awaited.

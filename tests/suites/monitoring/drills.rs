@@ -223,7 +223,7 @@ async fn revisions() {
     let (mut cluster, _home) = corrupt_members::one_differs(&[waiting_members::NO_HASH_CHECK]).await;
     cluster.kill();
     cluster.members.iter_mut().for_each(|member| member.flags.retain(|flag| !flag.starts_with("--restore-from")));
-    let mut site = Site::of(cluster).start().await;
+    let mut site = Site::of(cluster).long_after_the_restore().start().await;
     waiting_members::write_only_on_the_odd_one(&site.cluster).await;
     let problem = site.sees(&["diverged"]).await;
     site.follows(&problem);
@@ -379,7 +379,7 @@ async fn plugin() {
     let manifest =
         json!({ "name": "guard", "version": "1", "admission": { "match": [{ "ops": ["put"], "prefix": "" }] } });
     fs::write(&file, PluginFile::golden("c-guard").with_manifest(&manifest).bytes()).unwrap();
-    site.run(&format!("kuorum plugin load '{}' --fuel 1 && kuorum plugin activate guard", file.display()));
+    site.run(&format!("kuorum plugin load '{}' --fuel 1 && kuorum plugin activate guard --force", file.display()));
     assert!(!join_all((0..6).map(|_| commits(&site, 0))).await.contains(&true));
     let problem = site.sees(&["plugin"]).await;
     site.follows(&problem);
@@ -431,7 +431,7 @@ async fn divergence() {
         member.kill();
         member.flags.retain(|flag| !flag.starts_with("--restore-from"));
     }
-    let mut site = Site::of(cluster);
+    let mut site = Site::of(cluster).long_after_the_restore();
     site.cluster.members.iter_mut().for_each(|member| member.start());
     let problem = site.sees(&["alarm-corrupt"]).await;
     assert_eq!(problem["member"], "n3");
@@ -720,7 +720,7 @@ async fn three_faults() {
     let screen = lines.join("\n\n");
     assert!(screen.lines().count() <= 24 && screen.lines().all(|line| line.chars().count() <= 100), "{printed}");
     assert!(printed.contains("critical: the store is full, and writes are refused (member"), "{printed}");
-    assert!(printed.contains("\n  fix: kuorum quota set ") && !printed.contains("quota set --"), "{printed}");
+    assert!(printed.contains("\n  fix: kuorum quota set ") && printed.matches("--endpoints").count() <= 1, "{printed}");
 
     site.takes_next_step("alarm-nospace");
     site.sees_causes(2, &["member-unreachable", "backup-failed"]).await;

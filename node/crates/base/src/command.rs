@@ -30,11 +30,24 @@ impl<'a> ClusterCall<'a> {
         Some(Self { command, endpoints, is_etcdctl: command.starts_with("etcdctl ") })
     }
 
-    /// Returns true if the command does the same on whichever member serves it. Any other command is for its endpoints.
-    pub fn is_for_any_member(&self) -> bool {
-        let for_any = ["kuorum quota ", "kuorum plugin ", "kuorum top", "kuorum upgrade "];
-        for_any.iter().any(|start| self.command.starts_with(start))
+    pub fn members(&self) -> CalledMembers {
+        let mut words = self.command.split(' ');
+        match (words.next(), words.next()) {
+            (Some("kuorum"), Some("quota" | "plugin" | "top" | "upgrade")) => CalledMembers::Any,
+            (Some("kuorum"), Some("backup")) => CalledMembers::First,
+            _ => CalledMembers::All,
+        }
     }
+}
+
+/// Which of a command's endpoints decide its result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CalledMembers {
+    /// None: the command does the same on every member of the cluster.
+    Any,
+    /// The first that serves.
+    First,
+    All,
 }
 
 /// Paths and URLs are texts, since most come from another member's report.

@@ -354,7 +354,7 @@ fn find_shared_target(remedies: &Remedies<'_>) -> Option<Problem> {
          keep, then run {accept}. Until then, a restore of this cluster needs --restore-cluster={own_id:x}"
     );
     let fact = "clients may be using both, and a restore can't choose between them";
-    let fix = format!("stop the other cluster, then run {accept}");
+    let fix = format!("stop the cluster that should not run; if you keep this one, run {accept}");
     let found = problem(Warning, ProblemCode::BackupShared, text, advice);
     Some(found.summary("another cluster writes to the same backup target", &[fact], fix))
 }

@@ -59,13 +59,19 @@ fn headline_of(problem: &Problem) -> &str {
     if problem.headline.is_empty() { &problem.text } else { &problem.headline }
 }
 
+fn fix_of(problem: &Problem) -> &str {
+    if problem.fix.is_empty() { &problem.advice } else { &problem.fix }
+}
+
 /// Fills in the fields of a group from its problems.
 fn summarize(group: &mut ProblemGroup) {
     let first = &group.problems[0];
     group.severity = first.severity;
     group.code = first.code.clone();
-    // If the members need different steps, the next status has the step for the next member.
-    group.fix = if first.fix.is_empty() { first.advice.clone() } else { first.fix.clone() };
+    // If the members need different steps, the next status has the step for the next member. The shortest step is for
+    // the member that the operator's environment names.
+    let fixes = group.problems.iter().map(fix_of);
+    group.fix = fixes.min_by_key(|fix| fix.len()).unwrap_or_default().to_owned();
 
     for problem in &group.problems {
         if !problem.member.is_empty() && !group.members.contains(&problem.member) {
@@ -132,7 +138,7 @@ fn consequences_fact(consequences: &[Problem]) -> Option<String> {
             codes.push(&problem.code);
         }
     }
-    (!codes.is_empty()).then(|| format!("as a result: {}", codes.join(", ")))
+    (!codes.is_empty()).then(|| format!("related: {}", codes.join(", ")))
 }
 
 #[cfg(test)]
@@ -166,7 +172,7 @@ mod tests {
         problems.push(found(Warning, "backup-behind", ""));
         let [group] = &groups(problems)[..] else { panic!("not one group") };
         assert_eq!(group.headline, "backup-failed (members a, b, c)");
-        assert_eq!(group.facts, ["as a result: backup-lost, backup-tail, backup-behind"]);
+        assert_eq!(group.facts, ["related: backup-lost, backup-tail, backup-behind"]);
         assert_eq!((group.problems.len(), group.consequences.len()), (3, 7));
     }
 

@@ -259,7 +259,7 @@ fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus)
          if the member has moved, change its peer URL; for the risks, see \"A member that can only call out\" in the \
          manual"
     );
-    let fact = format!("{callers} can't connect to {peer_urls}: {error}");
+    let fact = format!("{callers} can't connect: {error}");
     let fix = "check the firewall, and the member's --listen-peer-urls";
     Some(problem(Warning, ProblemCode::PeerBlocked, text, advice).summary("the peer port is blocked", &[&fact], fix))
 }

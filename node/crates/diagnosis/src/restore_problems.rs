@@ -56,7 +56,8 @@ fn describe_plugin_off(remedies: &Remedies<'_>, off: &SwitchedOff) -> Problem {
     let advice = format!("run {turn_on}; to leave the plugin off instead, as in a rehearsal, run {leave_off}");
     let fix = remedies.if_writes_commit(format!("unless this is a rehearsal, run {turn_on}"));
     let found = problem(Warning, ProblemCode::PluginOff, text, remedies.if_writes_commit(advice));
-    let found = found.summary(format!("the restore has switched off the plugin {name}"), &[reason], fix);
+    let found =
+        found.summary(format!("the restore has switched off the plugin {name}"), &[&format!("because {reason}")], fix);
     Problem { plugin: name.clone(), ..found }
 }
 

@@ -221,13 +221,12 @@ fn describe_split(one: &MemberState, other: &MemberState) -> Option<Problem> {
     let both_run = one.phase == Phase::Running && other.phase == Phase::Running;
     let effect =
         if both_run { "both sides take writes" } else { "either may have the only copy of acknowledged writes" };
-    let text = format!("{} and {} have different histories: {effect}", describe_side(one)?, describe_side(other)?);
+    let sides = format!("{} and {}", describe_side(one)?, describe_side(other)?);
 
-    if one.pod.is_some() && other.pod.is_some() {
-        let found = problem(Critical, ProblemCode::SplitBrain, &text, pods::TWO_HISTORIES);
-        return Some(found.summary(SPLIT_BRAIN, &[&text], pods::TWO_HISTORIES));
-    }
-    Some(split_brain(text))
+    let advice = if one.pod.is_some() && other.pod.is_some() { pods::TWO_HISTORIES } else { &split_brain_advice() };
+    let found =
+        problem(Critical, ProblemCode::SplitBrain, format!("{sides} have different histories: {effect}"), advice);
+    Some(found.summary(SPLIT_BRAIN, &[&sides, effect], advice))
 }
 
 /// Names a member with its cluster ID and revision. Returns `None` if it has no data.
@@ -246,12 +245,12 @@ pub fn split_brain_with(status: &ClusterStatusResponse, url: &str, other: &Clust
     }
 
     let text = format!("{url} has the same cluster ID, but other members and another leader: both sides take writes");
-    Some(split_brain(text))
+    let advice = split_brain_advice();
+    Some(problem(Critical, ProblemCode::SplitBrain, &text, &advice).summary(SPLIT_BRAIN, &[&text], advice))
 }
 
-fn split_brain(text: String) -> Problem {
-    let advice = format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}");
-    problem(Critical, ProblemCode::SplitBrain, &text, &advice).summary(SPLIT_BRAIN, &[&text], advice)
+fn split_brain_advice() -> String {
+    format!("keep the data of both sides, stop the clients, and {TWO_HISTORIES}")
 }
 
 /// Returns a problem if a member has applied at least as many Raft entries as another, but has a lower revision. The

@@ -2,7 +2,9 @@
 //!
 //! Advice arrives as text, also from members of older releases, and has its commands in backticks.
 
-use kuorum_base::command::{self, ClusterCall, PodName};
+use std::collections::BTreeSet;
+
+use kuorum_base::command::{self, CalledMembers, ClusterCall, PodName};
 use kuorum_base::environment::nonempty_variable;
 use kuorum_client::access::DEFAULT_ENDPOINT;
 use kuorum_client::connection::ClusterEndpoints;
@@ -102,11 +104,12 @@ impl Caller<'_> {
         let access = ClientTls { tls: tls.clone(), uses_tls: has_tls_flag };
         let supplied: Vec<_> = listed.split(',').map(|endpoint| access.url(endpoint)).collect();
 
-        if supplied.join(",") == call.endpoints {
-            return true;
+        let named = BTreeSet::from_iter(call.endpoints.split(','));
+        match call.members() {
+            CalledMembers::Any if supplied == self.members.endpoints => true,
+            CalledMembers::Any | CalledMembers::First => named.contains(supplied[0].as_str()),
+            CalledMembers::All => named == supplied.iter().map(String::as_str).collect(),
         }
-        // `kuorum` finds a member that serves among its endpoints.
-        call.is_for_any_member() && supplied == self.members.endpoints
     }
 
     /// Returns true if the call is to etcdctl, and the variable for this flag is set. etcdctl then refuses the flag.
@@ -213,6 +216,8 @@ mod tests {
         let top = "kuorum top --endpoints=https://b:1";
         let variables = [("KUORUM_ENDPOINTS", "a:1,b:1"), ("KUORUM_CACERT", "ca.pem")];
         assert_eq!(in_shell(&["a:1", "b:1"], &variables, top), "kuorum top");
+        let backup = "kuorum backup now --endpoints=https://a:1";
+        assert_eq!(in_shell(&["a:1", "b:1"], &variables, backup), "kuorum backup now");
         let disarm = "etcdctl alarm disarm --endpoints=http://127.0.0.1:2379";
         assert_eq!(in_shell(&["127.0.0.1:2379"], &[], disarm), "etcdctl alarm disarm");
         let variables = [("ETCDCTL_ENDPOINTS", "127.0.0.1:2379")];

@@ -70,18 +70,29 @@ fn lone_command(fix: &str) -> Option<&str> {
 /// Returns at most [`FACT_LINES_MAX`] lines, with one at least for each fact.
 fn fact_lines(facts: &[String]) -> Vec<String> {
     let width = COLUMNS - INDENT.len();
-    let lines_per_fact = (FACT_LINES_MAX / facts.len().max(1)).max(1);
+    let line_count = (FACT_LINES_MAX / facts.len().max(1)).max(1);
 
     let mut lines = Vec::new();
     for fact in facts {
         let fact = output::sanitize(fact);
-        let mut wrapped = wrap(&fact, width);
+        let mut wrapped = wrap(leading_clauses(&fact, width * line_count), width);
         // The last line gets all that is left.
-        let rest = wrapped.split_off(wrapped.len().min(lines_per_fact).saturating_sub(1)).join(" ");
+        let rest = wrapped.split_off(wrapped.len().min(line_count).saturating_sub(1)).join(" ");
         wrapped.push(rest);
         lines.extend(wrapped.iter().map(|line| format!("{INDENT}{}", without_middle(line, width))));
     }
     lines
+}
+
+/// Leaves out the last clauses of a text that is longer than `length`. In an error, those are its advice.
+fn leading_clauses(text: &str, length: usize) -> &str {
+    let mut kept = text;
+    while kept.chars().count() > length
+        && let Some(end) = kept.rfind("; ").max(kept.rfind(". "))
+    {
+        kept = &kept[..end];
+    }
+    kept
 }
 
 /// Shortens a text to `width`. An error ends with its reason, so the middle is left out.
@@ -95,6 +106,9 @@ fn without_middle(text: &str, width: usize) -> String {
     let kept = (width - GAP.len()) / 2;
     let start = String::from_iter(&characters[..kept]);
     let end = String::from_iter(&characters[characters.len() - kept..]);
+    // A word is cut only if it is the only one.
+    let start = start.rsplit_once(' ').map_or(&*start, |(words, _)| words);
+    let end = end.split_once(' ').map_or(&*end, |(_, words)| words);
     format!("{start}{GAP}{end}")
 }
 
@@ -132,7 +146,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 /// Returns each problem of a group in full, with all its remedies, and then the entries in the manual.
 fn explanation(group: &ProblemGroup) -> Vec<String> {
     let mut lines = Vec::new();
-    for (label, problems) in [("cause", &group.problems), ("result", &group.consequences)] {
+    for (label, problems) in [("cause", &group.problems), ("related", &group.consequences)] {
         // A remedy that several members share is to be run once, so it is printed once.
         for alike in problems.chunk_by(|one, next| one.advice == next.advice) {
             for problem in alike {
@@ -190,6 +204,12 @@ mod tests {
                 assert!(lines[0].starts_with("  start") && lines[1].ends_with(" end"), "{lines:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_long_error_keeps_its_reason_and_loses_its_advice() {
+        let facts = [format!("/mnt/backups: not found; {}", "mount it ".repeat(20)), "related: lag".to_owned()];
+        assert_eq!(fact_lines(&facts), ["  /mnt/backups: not found", "  related: lag"]);
     }
 
     #[test]

@@ -89,6 +89,12 @@ impl Site {
         self
     }
 
+    /// Sets the clocks ahead, so that the warning `stale-watchers` has ended.
+    pub(super) fn long_after_the_restore(self) -> Site {
+        (0..self.cluster.members.len()).for_each(|member| self.set(member, "later", true));
+        self
+    }
+
     pub(super) fn set(&self, member: usize, fault: &str, is_on: bool) {
         let file = self.cluster.members[member].home().join(fault);
         if is_on { fs::write(file, "") } else { fs::remove_file(file) }.unwrap();

@@ -303,7 +303,11 @@ async fn restore_flags_are_left_behind() {
     fs::remove_dir_all(member.data_dir()).unwrap();
     member.start();
     let transcript = status_once_it_shows("--restore-from", &member, &group).await;
-    group.compare("start_on_a_lost_volume", &transcript);
+    // The fact has a path, so the machine decides where its line breaks.
+    let (before, rest) = transcript.split_once("  n1: ").unwrap();
+    let (fact, after) = rest.split_once("\n  fix: ").unwrap();
+    let fact = Vec::from_iter(fact.split_whitespace()).join(" ");
+    group.compare("start_on_a_lost_volume", &format!("{before}  n1: {fact}\n  fix: {after}"));
     group.finish();
 }
 
@@ -324,7 +328,7 @@ async fn only_one_of_three_members_is_started_again() {
 
     // The term and the last index depend on how the elections went.
     let transcript = placeholders::hide_numbers(&transcript, "  no leader  ");
-    group.compare("one_of_three_members_runs", &placeholders::hide_numbers(&transcript, "(term "));
+    group.compare("one_of_three_members_runs", &placeholders::hide_numbers(&transcript, "after revision "));
     group.finish();
 }
 

@@ -89,7 +89,10 @@ fn summarize(group: &mut ProblemGroup) {
     }
 
     facts.extend(merged_facts(&group.problems));
-    facts.extend(consequences_fact(&group.consequences));
+    // The facts of a lost quorum already name each member that takes part in it.
+    if ProblemCode::of(first) != Some(ProblemCode::NoQuorum) {
+        facts.extend(consequences_fact(&group.consequences));
+    }
     facts.truncate(FACTS_MAX);
     group.facts = facts;
 }

@@ -55,7 +55,7 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
         steps = recovery_steps::describe(remedies, survivor, &states);
     }
 
-    let deciding_fact = quorum_summary::deciding_fact(remedies.status, &advice, &states);
+    let (headline, [first_fact, second_fact]) = quorum_summary::situation(remedies.status, &advice, &states);
     let fix = quorum_summary::fix(remedies.status, &advice, &states);
     let steps_title = quorum_summary::last_resort(remedies.status, &advice, &states);
 
@@ -63,7 +63,7 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
         .or_else(|| pods::quorum_advice(&advice, &states))
         .unwrap_or_else(|| machine_advice(remedies, &advice));
     let found = problem(Critical, ProblemCode::NoQuorum, text, advice);
-    Problem { steps, steps_title, ..found.summary(NO_QUORUM_HEADLINE, &[&missing_voters, &deciding_fact], fix) }
+    Problem { steps, steps_title, ..found.summary(headline, &[&first_fact, &second_fact], fix) }
 }
 
 /// Says how many voters are reachable, and names the members that run without data.

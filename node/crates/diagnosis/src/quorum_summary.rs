@@ -43,8 +43,22 @@ fn voter_names(status: &ClusterStatusResponse, is_chosen: impl Fn(&MemberStatus)
     voters(status).filter(|voter| is_chosen(voter)).map(|voter| voter.name.as_str()).collect()
 }
 
+/// Returns the headline and the facts.
+pub(crate) fn situation(
+    status: &ClusterStatusResponse,
+    advice: &Advice,
+    states: &[MemberState],
+) -> (&'static str, [String; 2]) {
+    let deciding_fact = deciding_fact(status, advice, states);
+    // If every voter has answered without data, the reason why they wait is all that matters.
+    if *advice == Advice::Restore && !states.is_empty() && !voters(status).any(|voter| voter.state_json.is_empty()) {
+        return ("all members run without data, and requests fail", [deciding_fact, String::new()]);
+    }
+    (NO_QUORUM_HEADLINE, [missing_voters_fact(status, states), deciding_fact])
+}
+
 /// Returns the fact that the choice of the next step depends on, or an empty text if there is none.
-pub(crate) fn deciding_fact(status: &ClusterStatusResponse, advice: &Advice, states: &[MemberState]) -> String {
+fn deciding_fact(status: &ClusterStatusResponse, advice: &Advice, states: &[MemberState]) -> String {
     match advice {
         Advice::HasQuorum(name) => format!("{name} still has a leader with a quorum"),
         Advice::Moved(_) => "the members run at other peer URLs than the member list has".to_owned(),
@@ -117,7 +131,10 @@ pub(crate) fn last_resort(status: &ClusterStatusResponse, advice: &Advice, state
     let is_always_forced = is_standby || pods::survivor_pod(survivor, states).is_some();
     let remark = match backups {
         Comparison::Ahead(end) if !is_always_forced => {
-            return format!("{condition}, restore the backups, which loses any writes after revision {}", end.revision);
+            return format!(
+                "{condition}, restore the backups, which may lose the writes after revision {}",
+                end.revision
+            );
         }
         Comparison::Ahead(end) => format!("; the backups have those up to revision {}", end.revision),
         Comparison::Unknown => "; the backups are not listed yet, and may have some".to_owned(),
@@ -125,5 +142,5 @@ pub(crate) fn last_resort(status: &ClusterStatusResponse, advice: &Advice, state
         Comparison::NoBackups | Comparison::NotAhead => String::new(),
     };
     let action = if is_standby { "fail over to" } else { "continue with" };
-    format!("{condition}, {action} {name}, which loses any writes after revision {revision}{remark}")
+    format!("{condition}, {action} {name}, which may lose the writes after revision {revision}{remark}")
 }

@@ -324,7 +324,8 @@ impl Shell {
         let counts = |line: &&str| !line.is_empty() && !line.starts_with(ONCE) && !line_matches(KILLED_JOB, line);
         let printed: Vec<&str> = printed.iter().map(String::as_str).filter(counts).collect();
         let last = said.last().copied().unwrap_or_default();
-        let may_fail = step.is_report() || last.starts_with("Error: ") || last.starts_with("kuorum plugin ");
+        let is_error = ["Error: ", "kuorum plugin ", "kuorum keys put: "].iter().any(|start| last.starts_with(start));
+        let may_fail = step.is_report() || is_error;
         if matches(&said, &printed) && (status == 0 || may_fail) {
             return Ok(());
         }

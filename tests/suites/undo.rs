@@ -1,5 +1,6 @@
 //! `kuorum keys`: reading, comparing and restoring earlier values, from the live history and from backups.
 
+mod editing;
 mod from_backups;
 mod from_target_plugin;
 mod gate;

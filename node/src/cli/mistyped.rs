@@ -14,10 +14,8 @@ const ETCDCTL_COMMANDS: &[&str] = &[
     "auth",
     "compaction",
     "defrag",
-    "del",
     "elect",
     "endpoint",
-    "get",
     "lease",
     "lock",
     "make-mirror",
@@ -27,12 +25,13 @@ const ETCDCTL_COMMANDS: &[&str] = &[
     "member remove",
     "member update",
     "move-leader",
-    "put",
     "role",
     "txn",
     "user",
     "watch",
 ];
+/// The commands of etcdctl that `kuorum keys` has too.
+const KEYS_COMMANDS: &[&str] = &["del", "get", "put"];
 const COMMAND_FIRST: &str = "the command comes first, as in `kuorum status --endpoints=127.0.0.1:2379`";
 
 /// Returns true if an argument is a command, or similar to one.
@@ -94,6 +93,9 @@ fn command_hint(error: &ConfigError) -> Option<String> {
 }
 
 fn etcdctl_hint(command: &str) -> Option<String> {
+    if KEYS_COMMANDS.contains(&command) {
+        return Some(format!("did you mean 'kuorum keys {command}'?"));
+    }
     let is_known = ETCDCTL_COMMANDS.contains(&command);
     is_known.then(|| format!("'{command}' is a command of etcdctl: run it with etcdctl, which works with Kuorum"))
 }

@@ -4,7 +4,7 @@
 //! Flags may precede the subcommand. `snapshot` and `backup` follow etcd's tools: they have short flags, and the last
 //! of a repeated flag wins. `plugin`, `quota` and `upgrade` refuse a repeated flag, and read `-x` and `--` as
 //! positional arguments, unless the subcommand has that short flag. `keys` has short flags and `--`, and refuses a flag
-//! with two different values.
+//! with two different values. It also takes etcdctl's `KEY --prefix` for `--prefix KEY`.
 
 use std::ffi::OsString;
 
@@ -35,18 +35,19 @@ pub(super) fn normalize(tree: &Command, name: &str, arguments: Vec<OsString>) ->
     };
     let is_etcd_style = matches!(name, "snapshot" | "backup" | "keys");
     let is_plugin_style = matches!(name, "plugin" | "quota" | "upgrade");
-    // These commands print their arguments, as JSON or in further commands.
-    if (is_plugin_style || name == "keys")
-        && let Some(index) = arguments.iter().position(|argument| argument.to_str().is_none())
-    {
-        let advice = if name == "keys" { ": write the bytes of a key as hex:00ff" } else { "" };
-        return Err(UsageError(format!("argument {} is not UTF-8{advice}", index + 1)));
-    }
     let is_help = |argument: &OsString| ["-h", "--help", "help"].iter().any(|help| argument == help);
     let has_server_flags =
         name == "member" && arguments.first().is_some_and(|first| first == "rebuild" || first == "force-new-cluster");
     let (flags, mut positionals) =
         if has_server_flags { (Vec::new(), arguments.clone()) } else { split(group, &arguments, is_etcd_style) };
+    // These commands print their arguments, as JSON or in further commands. Only the value of a put may be binary.
+    let put_value = positionals.get(2).filter(|_| name == "keys" && positionals[0] == "put");
+    if (is_plugin_style || name == "keys")
+        && let Some(index) = arguments.iter().position(|word| word.to_str().is_none() && Some(word) != put_value)
+    {
+        let advice = if name == "keys" { ": write the bytes of a key as hex:00ff" } else { "" };
+        return Err(UsageError(format!("argument {} is not UTF-8{advice}", index + 1)));
+    }
     let wants_help = if is_etcd_style {
         flags.iter().any(is_help) || positionals.first().is_some_and(is_help)
     } else {
@@ -84,11 +85,16 @@ fn split(group: &Command, arguments: &[OsString], is_etcd_style: bool) -> (Vec<O
             // Only `backup` ignores a value after `--help`. Elsewhere `--help=false` must not succeed without doing the
             // work.
             let mut flag = OsString::from(if is_help && group.get_name() == "backup" { name } else { text });
-            // An unknown flag takes its value along too, so that no error shows the value of `--password`.
-            if name == text
+            let has_no_value = arguments.peek().is_none_or(|next| next.as_encoded_bytes().starts_with(b"-"));
+            if group.get_name() == "keys" && text == "--prefix" && has_no_value && positionals.len() == 2 {
+                // This is etcdctl's `KEY --prefix`.
+                flag.push("=");
+                flag.push(positionals.remove(1));
+            } else if name == text
                 && !(is_help || known.is_some_and(Arg::is_require_equals_set))
                 && let Some(value) = arguments.next_if(|next| known.is_some() || group.find_subcommand(next).is_none())
             {
+                // An unknown flag takes its value along too, so that no error shows the value of `--password`.
                 flag.push("=");
                 flag.push(value);
             }

@@ -1,6 +1,6 @@
 //! Runs the commands of the tutorials, the front page, and the pages on undo and disasters, as a reader would copy them.
 
-use kuorum_tests::guide::{Shell, blocks, pin_dependencies, section, sessions, tutorial};
+use kuorum_tests::guide::{Shell, Step, blocks, pin_dependencies, section, sessions, tutorial};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::workspace;
 
@@ -28,11 +28,19 @@ fn move_default_ports(shell: &mut Shell) -> String {
     client
 }
 
+/// A newcomer has only the binary `kuorum`.
+fn assert_needs_no_etcdctl(page: &str, steps: &[Step]) {
+    for step in steps {
+        assert!(!step.command.contains("etcdctl"), "{page} needs a second download for: {}", step.command);
+    }
+}
+
 fn follow_tutorial(name: &str) {
     let page = format!("node/docs/tutorials/{name}.md");
     let text = std::fs::read_to_string(workspace().join(&page)).expect("there is such a tutorial");
     let steps = tutorial(&text);
     assert!(steps.len() > 7, "{page} has {} commands", steps.len());
+    assert_needs_no_etcdctl(&page, &steps);
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), ports());
     if !text.contains("--listen-client-urls") {
@@ -70,6 +78,7 @@ fn the_guide_tells_the_truth() {
     let guide = std::fs::read_to_string(workspace().join(page)).expect("there is a guide");
     let steps = sessions(&guide);
     assert!(steps.len() > 15, "the guide has {} commands", steps.len());
+    assert_needs_no_etcdctl(page, &steps);
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), ports());
     shell.run("export PATH=$PWD/target/release:$PATH");
@@ -93,6 +102,7 @@ fn the_front_page_tells_the_truth() {
     let front = std::fs::read_to_string(workspace().join(page)).expect("there is a front page");
     let steps = blocks(&front);
     assert!(steps.len() > 7, "the front page has {} commands", steps.len());
+    assert_needs_no_etcdctl(page, &steps);
     let run = front.lines().filter(|line| line.starts_with("```"));
     assert!(
         run.eq(front.lines().filter(|line| ["```", "```js", "```sh", "```text"].contains(line))),

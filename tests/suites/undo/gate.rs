@@ -28,6 +28,8 @@ pub(super) enum Call {
     Scan,
     /// A txn with compares.
     Batch,
+    /// A put or a delete outside of a txn.
+    Write,
 }
 
 /// The point at which a call waits.
@@ -51,7 +53,7 @@ pub(super) struct Hold {
 enum State {
     Open,
     Armed(Hold),
-    /// All scans and batches wait, at either stage.
+    /// All scans, batches and writes wait, at either stage.
     Closed,
 }
 
@@ -120,6 +122,7 @@ async fn forward(
     let (head, body) = request.into_parts();
     let (call, body) = match head.uri.path() {
         "/etcdserverpb.KV/RangeStream" => (Some(Call::Scan), Either::Left(body)),
+        "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/DeleteRange" => (Some(Call::Write), Either::Left(body)),
         "/etcdserverpb.KV/Txn" => {
             let message = body.collect().await?.to_bytes();
             let txn = TxnRequest::decode(message.get(MESSAGE_HEADER_BYTES..).unwrap_or_default())?;

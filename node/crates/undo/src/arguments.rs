@@ -19,7 +19,7 @@ use super::source::Warnings;
 #[derive(Args, Debug)]
 pub(super) struct KeyFlags {
     /// One key. Write bytes as hex:00ff.
-    #[arg(value_name = "KEY", value_parser = |text: &str| ManifestKey::parse(text).map(|key| Bytes::from(key.0)))]
+    #[arg(value_name = "KEY", value_parser = key)]
     single_key: Option<Bytes>,
     /// The keys with this prefix. Write bytes as hex:00ff.
     #[arg(long, value_parser = |text: &str| usage::prefix("--prefix", text))]
@@ -181,6 +181,11 @@ pub(super) fn refuse_idle_work_dir(dir: Option<&Path>, archive: &ArchiveFlags) -
         ));
     }
     Ok(())
+}
+
+/// Parses a key, which is text or `hex:00ff`.
+pub(super) fn key(text: &str) -> anyhow::Result<Bytes> {
+    Ok(ManifestKey::parse(text)?.0.into())
 }
 
 /// Parses the value of a time flag, such as `10m ago`, into Unix time in milliseconds.

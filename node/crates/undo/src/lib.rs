@@ -1,4 +1,4 @@
-//! `kuorum keys`: reads keys as they were, and writes them back while the cluster serves.
+//! `kuorum keys`: reads and writes keys, also as they were, and writes those back while the cluster serves.
 //!
 //! ```text
 //! live history, backups or a snapshot --copy--> spool --merge with the live keys--> plan --compare-and-swap--> cluster
@@ -20,6 +20,7 @@ mod cluster;
 mod command;
 mod cursor;
 mod deletions;
+mod edit;
 mod interrupt;
 mod journal;
 mod kept_keys;
@@ -63,6 +64,15 @@ enum KeysCommand {
     List(show::ListArgs),
     /// Print values, now or at an earlier time or revision.
     Get(show::GetArgs),
+    /// Write a value to a key.
+    ///
+    /// The write is sent once. If its outcome is unknown, the error says so.
+    Put(edit::PutArgs),
+    /// Delete a key, or the keys of a prefix, and print their number.
+    ///
+    /// `del` is an alias. The delete is atomic, and is sent once. `kuorum keys log` lists the command that undoes it.
+    #[command(alias = "del")]
+    Delete(edit::DeleteArgs),
     /// List the keys that were deleted, changed or created since a time or revision.
     Diff(show::DiffArgs),
     /// List the changes of keys by time and prefix, each with the command that undoes it.
@@ -90,6 +100,8 @@ pub fn execute(KeysArgs { command, words }: KeysArgs) -> Result<ExitCode> {
         match command {
             KeysCommand::List(arguments) => show::list(&arguments, &invocation)?,
             KeysCommand::Get(arguments) => show::get(&arguments, &invocation)?,
+            KeysCommand::Put(arguments) => edit::put(arguments)?,
+            KeysCommand::Delete(arguments) => edit::delete(&arguments)?,
             KeysCommand::Diff(arguments) => show::diff(&arguments, &invocation)?,
             KeysCommand::Log(arguments) => log::execute(&arguments, &invocation)?,
             KeysCommand::Restore(arguments) => return restore::execute(&arguments, &invocation),

@@ -44,8 +44,8 @@ pub use self::mistyped::server_flag_hint;
 
 /// A replicated key-value store that speaks the etcd v3.7 API.
 ///
-/// Without a command, kuorum starts a server. `kuorum --help` lists the server's flags, and `kuorum help COMMAND`
-/// explains a command.
+/// Without a command, kuorum starts a server. `--help` shows the common options of the server or of a command.
+/// `kuorum help server` and `kuorum help COMMAND` show all options.
 #[derive(Parser, Debug)]
 #[command(name = "kuorum", bin_name = "kuorum", no_binary_name = true, disable_help_subcommand = true)]
 enum Cli {
@@ -53,6 +53,9 @@ enum Cli {
     ///
     /// The exit code is 0 if the cluster is healthy, and 1 if it has a problem or does not answer. With authentication
     /// on, this needs root.
+    ///
+    /// During a migration from etcd, it shows the followers on this machine, and exits with 0 if they are ready to take
+    /// over.
     Status(Box<status::StatusArgs>),
     /// Show which prefixes are largest and busiest, and who calls most.
     ///
@@ -77,7 +80,7 @@ enum Cli {
     /// Take, list, verify, copy and restore backups.
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
-    /// Read keys as they were, and undo a mistake while the cluster serves.
+    /// Read and write keys, see them as they were, and undo a mistake.
     Keys(Box<kuorum_undo::KeysArgs>),
     /// Replace or repair a member, or recover from a lost quorum in a pod.
     #[command(subcommand)]
@@ -98,9 +101,9 @@ enum Cli {
         /// The directory for the pages, such as /usr/local/share/man/man1. It is created if it is missing.
         dir: PathBuf,
     },
-    /// List the commands, or explain one.
+    /// List the commands, or show all options of one.
     Help {
-        /// The command, such as `snapshot restore`.
+        /// The command, such as `snapshot restore`. With `server`, the flags of the server.
         command: Vec<OsString>,
     },
 }
@@ -127,8 +130,8 @@ fn run_command(
         Ok(code) => return code,
         Err(error) => error,
     };
-    if let Some(help) = error.downcast_ref::<clap::Error>() {
-        print(&help.to_string()).ok();
+    if error.is::<clap::Error>() {
+        print(&short_help(&path)).ok();
         return ExitCode::SUCCESS;
     }
     if error.is::<UsageError>() {
@@ -145,7 +148,7 @@ fn run_command(
 }
 
 /// Parses a command line. Also returns the names of the commands that it recognized, each with a leading space.
-/// The error is a [`UsageError`], or a `clap::Error` that holds the help text that was requested.
+/// The error is a [`UsageError`], or a `clap::Error` if help was requested.
 fn parse(name: &str, arguments: Vec<OsString>) -> (String, Result<Cli>) {
     let mut tree = syntax::tree();
     tree.build();
@@ -194,7 +197,22 @@ fn execute(cli: Cli, environment: impl Iterator<Item = (String, String)>) -> Res
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_help(command: impl IntoIterator<Item = OsString>) -> Result<()> {
+/// Returns the answer to `-h` and `--help`. `path` has the names of a command, each with a leading space.
+fn short_help(path: &str) -> String {
+    let mut tree = syntax::tree();
+    tree.build();
+    let mut command = &tree;
+    for name in path.split_whitespace() {
+        command = command.find_subcommand(name).expect("the path has only recognized commands");
+    }
+    help_layout::short(command.clone(), path)
+}
+
+/// Prints the help with all options of a command, or with all flags of the server.
+fn print_help(command: Vec<OsString>) -> Result<()> {
+    if command == ["server"] {
+        return print(&with_commands(&kuorum_config::all_flags_text()));
+    }
     match syntax::tree().try_get_matches_from(command.into_iter().chain(iter::once("--help".into()))) {
         Err(error) if error.use_stderr() => Err(UsageError::from(error).into()),
         Err(help) => print(&help.to_string()),

@@ -1,6 +1,6 @@
 //! The `kuorum` binary: runs a subcommand, or reads the configuration, starts logging and runs the server.
 
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::process::ExitCode;
 
 use kuorum::cli::{self, say};
@@ -51,6 +51,10 @@ fn run() -> ExitCode {
     }
     match config::parse_with_options(arguments.into_iter(), environment()) {
         Ok((Command::PrintVersion, _)) => print(&config::version_text()),
+        // Scripts search this help for a flag to detect a feature, so only a terminal gets the short one.
+        Ok((Command::PrintHelp(_), _)) if io::stdout().is_terminal() => {
+            print(&cli::with_commands(&kuorum_config::common_flags_text()))
+        }
         Ok((Command::PrintHelp(text), _)) => print(&cli::with_commands(&text)),
         Ok((Command::Serve(config, warnings), options)) => match serve(*config, &options, &warnings) {
             Ok(()) => ExitCode::SUCCESS,

@@ -92,6 +92,18 @@ fn printed_through(command: &mut Command, run: fn(&mut Command) -> Output) -> Pr
     }
 }
 
+/// Runs a shell line on a new terminal in a member's home, and types `typed` there. `$KUORUM` is the binary. `out` has
+/// the whole screen. This needs `script` of util-linux.
+pub fn on_terminal(member: &Member, line: &str, typed: &str) -> Printed {
+    let keyboard = member.home().join("typed");
+    std::fs::write(&keyboard, typed).expect("the home is writable");
+    let mut script = isolated("script");
+    script.args(["--quiet", "--return", "--command", line, "/dev/null"]);
+    script.env("KUORUM", &member.subject.binary).env("SHELL", "/bin/sh").current_dir(member.home());
+    script.stdin(std::fs::File::open(keyboard).expect("it was just written"));
+    printed_through(&mut script, |script| script.output().expect("this machine has script"))
+}
+
 /// Has a shell run the `kuorum keys` command that ends the error of a command.
 pub fn run_printed_keys_command(refused: &Printed) -> Printed {
     let (_, rest) = refused.refusal().rsplit_once(": kuorum keys ").unwrap_or_else(|| panic!("{refused:?}"));

@@ -1,6 +1,8 @@
 //! The order and the headings of the commands and options in the help texts.
+//!
+//! An option without a heading is *common*. `-h` and `--help` show only those, and `kuorum help COMMAND` shows all.
 
-use clap::Command;
+use clap::{Arg, Command};
 use kuorum_client::help::{self, COMMON, Group};
 
 const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
@@ -8,7 +10,7 @@ const HELP_HEAD: &str = "{usage-heading} {usage}\n\n{about-with-newline}\n";
 /// The commands that a new user needs come first.
 pub(super) const COMMANDS: &[Group] = &[
     ("Monitor the cluster", &["status", "top", "console"]),
-    ("Protect the data", &["backup", "keys"]),
+    ("Work with the data", &["keys", "backup"]),
     ("Change the cluster", &["plugin", "member", "quota", "upgrade"]),
     ("Rarely needed", &["snapshot", "check", "version", "completions", "man", "help"]),
 ];
@@ -27,23 +29,26 @@ const BACKUP_SOURCE: &str = "Backup source";
 const RARE: &str = "Rarely needed";
 
 const KEYS_READ_OPTIONS: &[Group] = &[
-    (COMMON, &["prefix", "all", "time", "revision", "since"]),
-    (BACKUP_SOURCE, &["from", "cluster", "identity", "skip-hash-check", "work-dir"]),
+    (COMMON, &["prefix", "all", "time", "revision", "since", "from"]),
+    (BACKUP_SOURCE, &["cluster", "identity", "skip-hash-check", "work-dir"]),
 ];
 const KEYS_RESTORE_OPTIONS: &[Group] = &[
-    (COMMON, &["prefix", "all", "time", "revision", "yes", "overwrite", "delete-new", "limit"]),
+    (COMMON, &["prefix", "namespace", "time", "revision", "from", "yes", "overwrite"]),
     ("Undo a range of writes", &["through", "deletes", "puts", "keep-new"]),
-    ("Kubernetes", &["namespace", "crd", "without-pods", "kubernetes-prefix"]),
-    (BACKUP_SOURCE, &["from", "cluster", "identity", "other-cluster", "skip-hash-check", "work-dir"]),
-    (RARE, &["to-prefix", "planned-at", "reverse", "over-quota"]),
+    ("Kubernetes", &["crd", "without-pods", "kubernetes-prefix"]),
+    (BACKUP_SOURCE, &["cluster", "identity", "other-cluster", "skip-hash-check", "work-dir"]),
+    (RARE, &["all", "delete-new", "limit", "to-prefix", "planned-at", "reverse", "over-quota"]),
 ];
 const RESTORE_OPTIONS: &[Group] = &[
     (COMMON, &["restore-from", "data-dir", "restore-time", "restore-revision", "notify-clients"]),
-    ("New cluster", &["name", "initial-cluster", "initial-advertise-peer-urls", "initial-cluster-token", "wal-dir"]),
+    (COMMON, &["name", "initial-cluster", "initial-advertise-peer-urls"]),
     (BACKUP_SOURCE, &["restore-cluster", "restore-identity", "skip-hash-check", "work-dir"]),
-    (RARE, &["restore-without-policy", "bump-revision", "mark-compacted", "from"]),
+    (RARE, &["initial-cluster-token", "wal-dir", "restore-without-policy", "bump-revision", "mark-compacted", "from"]),
 ];
-const PLUGIN_OPTIONS: &[Group] = &[("Grants", &["kv-read", "http", "credentials", "files", "credentials-file"])];
+const PLUGIN_OPTIONS: &[Group] = &[
+    ("Grants", &["kv-read", "http", "credentials", "files", "credentials-file"]),
+    (RARE, &["name", "signature", "wait", "expected-epoch", "allow-missing-members", "force", "accept-loss", "yes"]),
+];
 const PLUGIN_LIMITS: &[Group] = &[("Plugin limits", &["fuel", "memory-bytes", "deadline-ms"])];
 
 /// Sets the layout of one command's help. `path` is its full name, such as `kuorum keys restore`.
@@ -63,6 +68,26 @@ pub(super) fn apply(mut command: Command, path: &str) -> Command {
     help::arrange_options(command, option_groups(path), last)
 }
 
+/// Returns the help of a built command with only its common options. `path` has its names, each with a leading space.
+pub(super) fn short(command: Command, path: &str) -> String {
+    let subcommand = if command.has_subcommands() { " COMMAND" } else { "" };
+    let about = command.get_long_about().or(command.get_about()).cloned().unwrap_or_default();
+    let mut command = command.about(about).mut_args(|argument| match argument.get_long() {
+        _ if !is_common(&argument) => argument.hide(true),
+        // clap's own text promises more from `--help` than from `-h`.
+        Some("help") => argument.help("Print this help"),
+        _ => argument,
+    });
+
+    let text = command.render_help().to_string();
+    format!("{}\n\nAll options: kuorum help{path}{subcommand}\n", text.trim_end())
+}
+
+/// Of the options for the connection, nearly every user needs `--endpoints`.
+fn is_common(argument: &Arg) -> bool {
+    argument.is_positional() || argument.get_help_heading().is_none() || argument.get_long() == Some("endpoints")
+}
+
 /// Returns the groups of a command's subcommands, or `None` if one list is short enough.
 fn command_groups(path: &str) -> Option<&'static [Group]> {
     match path {
@@ -79,7 +104,7 @@ fn option_groups(path: &str) -> &'static [Group] {
         "kuorum keys list" | "kuorum keys get" | "kuorum keys diff" | "kuorum keys log" => KEYS_READ_OPTIONS,
         "kuorum keys restore" => KEYS_RESTORE_OPTIONS,
         "kuorum snapshot restore" | "kuorum backup restore" => RESTORE_OPTIONS,
-        "kuorum plugin load" | "kuorum plugin test" => PLUGIN_OPTIONS,
+        _ if path.starts_with("kuorum plugin ") => PLUGIN_OPTIONS,
         _ => &[],
     }
 }

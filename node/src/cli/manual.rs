@@ -1,7 +1,7 @@
 //! Shell completions and man pages. Both cover the commands and the server's flags.
 
+use std::fs;
 use std::path::Path;
-use std::{fs, iter};
 
 use anyhow::{Context as _, Result};
 use clap::{Arg, ArgAction};
@@ -31,11 +31,10 @@ pub(super) fn write_pages(dir: &Path) -> Result<()> {
     written.with_context(|| format!("{} can't be written", dir.display()))
 }
 
-/// Returns the server's flags, read from the text of `kuorum --help`. They serve only as documentation:
+/// Returns the server's flags, read from the text of `kuorum help server`. They serve only as documentation:
 /// `kuorum_config` does the parsing.
 pub(super) fn server_flags() -> Vec<Arg> {
-    let parsed = kuorum_config::parse(iter::once("--help".into()), iter::empty());
-    let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { unreachable!("--help yields the help text") };
+    let help = kuorum_config::all_flags_text();
     let mut flags = Vec::new();
     // A paragraph is a heading, followed by `  --name 'default'` and an indented description for each flag.
     for (heading, body) in help.split("\n\n").filter_map(|paragraph| paragraph.split_once(":\n  --")) {

@@ -60,7 +60,7 @@ pub(super) fn execute(
 fn rebuild(flags: ServerFlags, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
     let is_running = flags.are_of_first_process();
     let Some((config, options)) = flags.parse(environment)? else {
-        return super::print_help(["member".into(), "rebuild".into()]);
+        return super::print_help(vec!["member".into(), "rebuild".into()]);
     };
 
     let dir = &config.member.data_dir;
@@ -87,7 +87,7 @@ fn rebuild(flags: ServerFlags, environment: impl Iterator<Item = (String, String
 
 fn force_new_cluster(flags: ServerFlags, environment: impl Iterator<Item = (String, String)>) -> anyhow::Result<()> {
     let Some((config, options)) = flags.parse(environment)? else {
-        return super::print_help(["member".into(), "force-new-cluster".into()]);
+        return super::print_help(vec!["member".into(), "force-new-cluster".into()]);
     };
     let announce = |Survivor { name, revision, .. }: &Survivor| {
         output::say(&format!(

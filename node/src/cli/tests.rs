@@ -11,7 +11,10 @@ use clap_complete::Shell;
 use kuorum_client::usage::UsageError;
 
 use super::snapshot::SnapshotCommand;
-use super::{Cli, execute, manual, mistyped, parse, server_flag_hint, syntax};
+use super::{Cli, execute, manual, mistyped, parse, server_flag_hint, short_help, syntax};
+
+/// The most options that `--help` may show, besides itself.
+const COMMON_OPTIONS_MAX: usize = 10;
 
 fn parsed(line: &str) -> anyhow::Result<Cli> {
     let mut arguments = line.split(' ');
@@ -41,23 +44,35 @@ fn an_older_name_of_a_flag_takes_the_same_words_as_its_present_one() {
 }
 
 #[test]
-fn the_help_of_the_server_lists_every_command_before_the_flags() {
-    let parsed = kuorum_config::parse(std::iter::once("--help".into()), std::iter::empty());
-    let Ok(kuorum_config::Command::PrintHelp(help)) = parsed else { panic!("{parsed:?}") };
-    let help = manual::with_commands(&help);
-    let (opening, _) = help.split_once("\nGeneral:").unwrap();
-    let (commands, flags) = opening.split_once("Flags to start with").unwrap();
+fn the_help_of_the_server_lists_every_command_and_a_few_flags() {
+    let help = manual::with_commands(&kuorum_config::common_flags_text());
+    let (commands, flags) = help.split_once("Flags to start with").unwrap();
     for command in syntax::tree().get_subcommands() {
-        assert_eq!(commands.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{opening}");
+        assert_eq!(commands.matches(&format!("\n  {} ", command.get_name())).count(), 1, "{help}");
     }
-    assert!(commands.find("\n  keys ") < commands.find("\n  snapshot "), "{opening}");
-    assert!(commands.contains("node/docs/README.md"), "{opening}");
-    assert!(flags.contains("--backup-to") && opening.lines().count() <= 36, "{opening}");
+    assert!(commands.find("\n  keys ") < commands.find("\n  snapshot "), "{help}");
+    assert!(commands.contains("node/docs/README.md"), "{help}");
+    assert!(flags.contains("--backup-to") && option_lines(flags).len() <= COMMON_OPTIONS_MAX, "{help}");
+    assert!(help.ends_with("\nAll options: kuorum help server\n") && help.lines().count() <= 40, "{help}");
 }
 
-/// Returns the help of a command, such as `keys restore`.
-fn help_of(command: &str) -> String {
-    parsed(&format!("{command} --help")).unwrap_err().downcast::<clap::Error>().unwrap().to_string()
+/// Returns what `kuorum help` prints for a command, such as `keys restore`.
+fn full_help_of(command: &str) -> String {
+    syntax::tree().try_get_matches_from(command.split_whitespace().chain(["--help"])).unwrap_err().to_string()
+}
+
+/// Returns the help that a command line asks for.
+fn requested_help(line: &str) -> String {
+    let mut arguments = line.split_whitespace();
+    let (path, parsed) = parse(arguments.next().unwrap(), arguments.map(OsString::from).collect());
+    assert!(parsed.unwrap_err().is::<clap::Error>(), "{line}");
+    short_help(&path)
+}
+
+/// Returns the lines of a help text that begin an option, other than `--help`.
+fn option_lines(help: &str) -> Vec<&str> {
+    let is_option = |line: &&str| ["  -", "    --", "      --"].iter().any(|start| line.starts_with(start));
+    help.lines().filter(is_option).filter(|line| !line.contains("--help")).collect()
 }
 
 #[test]
@@ -65,14 +80,14 @@ fn the_common_options_come_before_the_headed_groups() {
     for (command, parts) in [
         (
             "keys restore",
-            "Options:|--prefix|--time|--yes|Kubernetes:|--crd|Backup source:|--from|Connection:|--endpoints|\
+            "Options:|--prefix|--time|--from|--yes|Kubernetes:|--crd|Backup source:|--identity|Connection:|--endpoints|\
              Backup-target plugin|--config|Plugin limits:|--fuel",
         ),
-        ("keys log", "Options:|--prefix|--since|--deletes|Backup source:|--from|Connection:|Plugin limits:"),
-        ("backup restore", "Options:|--restore-from|--data-dir|New cluster:|--name|Rarely needed:|--bump-revision"),
-        ("plugin load", "Options:|--name|--dry-run|--output|Grants:|--http|Connection:|Plugin limits:|--fuel"),
+        ("keys log", "Options:|--prefix|--since|--from|--deletes|Backup source:|Connection:|Plugin limits:"),
+        ("backup restore", "Options:|--restore-from|--data-dir|--name|Rarely needed:|--bump-revision"),
+        ("plugin load", "Options:|--dry-run|--output|Grants:|--http|Rarely needed:|Connection:|Plugin limits:|--fuel"),
     ] {
-        let help = help_of(command);
+        let help = full_help_of(command);
         let mut lines = help.lines().map(str::trim);
         for part in parts.split('|') {
             assert!(lines.any(|line| line.starts_with(part)), "{part} is out of order in {help}");
@@ -81,15 +96,28 @@ fn the_common_options_come_before_the_headed_groups() {
 }
 
 #[test]
-fn no_command_shows_more_than_twelve_options_before_its_first_group() {
-    let tree = syntax::tree();
-    let mut commands = vec![&tree];
+fn each_help_shows_few_options_and_names_the_command_that_shows_all() {
+    let mut tree = syntax::tree();
+    tree.build();
+    let mut commands = Vec::from_iter(tree.get_subcommands());
     while let Some(command) = commands.pop() {
-        let options = command.get_arguments().filter(|argument| !argument.is_positional() && !argument.is_hide_set());
-        let common: Vec<_> = options.filter(|option| option.get_help_heading().is_none()).collect();
-        assert!(common.len() <= 12, "{command} needs groups in help_layout.rs");
-        assert!(common.iter().all(|option| option.get_long() != Some("fuel")), "{command}");
         commands.extend(command.get_subcommands());
+        let name = command.get_bin_name().unwrap().trim_start_matches("kuorum ");
+        let short = requested_help(&format!("{name} --help"));
+        assert_eq!(short, requested_help(&format!("{name} -h")));
+        let shown = option_lines(&short);
+        assert!(shown.len() <= COMMON_OPTIONS_MAX, "{name} needs groups in help_layout.rs:\n{short}");
+        assert!(!short.contains("--fuel"), "{short}");
+
+        let named = short.lines().last().unwrap().strip_prefix("All options: kuorum help ").unwrap();
+        let full = full_help_of(named.trim_end_matches(" COMMAND"));
+        for option in command.get_arguments().filter(|option| !option.is_hide_set() && option.get_id() != "help") {
+            let Some(long) = option.get_long() else { continue };
+            let is_among = |lines: &[&str]| lines.iter().any(|line| line.contains(&format!("--{long}")));
+            assert!(is_among(&option_lines(&full)), "--{long} is missing in {full}");
+            let is_needed = option.is_required_set() || long == "endpoints";
+            assert!(!is_needed || is_among(&shown), "--{long} is missing in {short}");
+        }
     }
 }
 
@@ -154,6 +182,22 @@ fn unusual_arguments_reach_their_command() {
 }
 
 #[test]
+fn keys_takes_the_spellings_of_etcdctl() {
+    let command_of = |line: &str| format!("{:?}", parsed(line).unwrap()).split(", words:").next().unwrap().to_owned();
+    for (one, other) in [
+        ("keys del /a/ --prefix", "keys delete --prefix /a/"),
+        ("keys get /a/ --prefix --endpoints a:1", "keys get --prefix=/a/ --endpoints a:1"),
+    ] {
+        assert_eq!(command_of(one), command_of(other));
+    }
+    assert!(command_of("keys put k -- -1").contains(r#"value: Some("-1")"#));
+
+    let binary = OsString::from_vec(b"a\xff".to_vec());
+    assert!(parse("keys", vec!["put".into(), "k".into(), binary.clone()]).1.is_ok());
+    assert!(parse("keys", vec!["put".into(), binary, "v".into()]).1.unwrap_err().is::<UsageError>());
+}
+
+#[test]
 fn restore_passes_its_flags_to_the_server() {
     let line = "snapshot restore --from d --revision 7 --wal-dir= --mark-compacted --timeout 3s -w json --http a=b";
     let Ok(Cli::Snapshot(command)) = parsed(line) else { panic!("refused") };
@@ -174,7 +218,7 @@ fn help_wins_over_mistakes() {
         ("backup -h", "backup COMMAND"),
         ("member rebuild --name n -h", "member rebuild"),
     ] {
-        let help = parsed(line).unwrap_err().downcast::<clap::Error>().unwrap().to_string();
+        let help = requested_help(line);
         assert!(help.starts_with(&format!("Usage: kuorum {usage}")), "{line}: {help}");
     }
 }
@@ -235,7 +279,8 @@ fn other_arguments_are_left_to_the_server() {
     let advice = "--enable-v2 was removed in etcd 3.6: there is no v2 API, so leave it out";
     assert_eq!(hint("--enable-v2=false").as_deref(), Some(advice));
     for (argument, part) in [
-        ("put", "'put' is a command of etcdctl"),
+        ("watch", "'watch' is a command of etcdctl"),
+        ("put", "did you mean 'kuorum keys put'?"),
         ("status", "the command comes first"),
         ("--endpoints=a:1", "the command comes first"),
         ("--quota-backend-bytes=8GB", "a whole number of bytes"),

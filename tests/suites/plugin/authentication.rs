@@ -7,9 +7,9 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::login::{Call, add_role, add_user, enable, grant_permission, grant_role, log_in, make_all, told};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, quota, run_with};
+use kuorum_tests::plugin_command::{ask, on_terminal, quota, run_with};
 use kuorum_tests::plugin_file::golden_path;
-use kuorum_tests::subject::{Subject, isolated};
+use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv};
 use serde_json::json;
 
@@ -137,19 +137,13 @@ async fn a_command_takes_its_variables_from_a_file_with_crlf() {
 async fn the_terminal_is_asked_for_a_password_that_standard_input_does_not_hold() {
     let member = member_with_root().await;
     std::fs::write(member.home().join("policies.toml"), "quota = \"1GiB\"\n").unwrap();
-    std::fs::write(member.home().join("typed"), "secret\n").unwrap();
     let plugin = format!("\"$KUORUM\" plugin --user root --endpoints {}", member.endpoint());
     for line in [
         format!("cat policies.toml | {plugin} apply -f - --dry-run"),
         format!("{plugin} apply -f - --dry-run <policies.toml"),
         format!("true | {plugin} list"),
     ] {
-        // `script` runs the line on a new terminal, and types its own standard input there.
-        let mut script = isolated("script");
-        script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-        script.env("KUORUM", &member.subject.binary).env("SHELL", "/bin/sh").current_dir(member.home());
-        let output = script.stdin(std::fs::File::open(member.home().join("typed")).unwrap()).output().unwrap();
-        let screen = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && screen.contains("Password: "), "{line}: {screen}");
+        let screen = on_terminal(&member, &line, "secret\n");
+        assert!(screen.code == 0 && screen.out.contains("Password: "), "{line}: {screen:?}");
     }
 }

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use kuorum_proto::kuorum::v1::PluginLoadRequest;
 use kuorum_proto::kuorum::v1::plugins_client::PluginsClient;
 use kuorum_tests::cluster::Cluster;
-use kuorum_tests::plugin_command::{ask, plugin};
+use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{ask, kuorum, on_terminal, plugin};
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::Subject;
@@ -29,6 +30,19 @@ fn mistakes_are_told_in_a_line_each() {
     assert!(unanswered.refusal().contains("cannot connect to"), "{unanswered:?}");
     let no_file = plugin(&["load", "/nowhere/x.wasm", "--endpoints", &nobody]);
     assert_eq!(no_file.code, 1, "{no_file:?}");
+}
+
+#[test]
+#[ignore = "needs script of util-linux"]
+fn the_help_of_the_server_is_short_on_a_terminal_and_complete_for_a_script() {
+    let unstarted = Member::new(&Subject::kuorum(), &[]);
+    let screen = on_terminal(&unstarted, "\"$KUORUM\" --help", "").out;
+    assert!(
+        screen.trim_end().ends_with("All options: kuorum help server") && !screen.contains("--auto-join"),
+        "{screen}"
+    );
+    let piped = kuorum(&["--help"]).out;
+    assert!(piped.contains("\n  --auto-join ") && piped == kuorum(&["help", "server"]).out, "{piped}");
 }
 
 #[test]

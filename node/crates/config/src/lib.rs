@@ -465,6 +465,16 @@ pub fn parse_with_options(
     Ok((Command::Serve(Box::new(config), settings.warnings), options))
 }
 
+/// The server's help with every flag and its default. [`Command::PrintHelp`] has the same text.
+pub fn all_flags_text() -> String {
+    usage::full()
+}
+
+/// The server's help with only the flags that a newcomer needs.
+pub fn common_flags_text() -> String {
+    usage::common()
+}
+
 /// The text that `--version` prints. The first line is etcd's, because clients and test suites look for it.
 pub fn version_text(commit: &str) -> String {
     format!(

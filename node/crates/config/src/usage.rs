@@ -13,10 +13,10 @@ pub(super) const SHORT: &str = "Usage:
     Show the version.
 
   kuorum -h | --help
-    Show every flag with its default.
+    Show the commands and the common flags.
 
-  kuorum help
-    List the commands.
+  kuorum help server
+    Show every flag with its default.
 
   kuorum --config-file PATH
     Take the configuration from a YAML file; other flags and variables are then ignored, except the --follow ones.
@@ -35,9 +35,13 @@ struct FirstFlag {
 }
 
 #[rustfmt::skip]
-const FIRST_FLAGS: [FirstFlag; 6] = [
+const FIRST_FLAGS: [FirstFlag; 10] = [
     FirstFlag { name: "data-dir", value: "DIR", about: "Where the member keeps its data" },
     FirstFlag { name: "name", value: "NAME", about: "The member's name in its cluster" },
+    FirstFlag { name: "listen-client-urls", value: "URLS", about: "Where it listens for clients" },
+    FirstFlag { name: "advertise-client-urls", value: "URLS", about: "Where clients reach it" },
+    FirstFlag { name: "listen-peer-urls", value: "URLS", about: "Where it listens for the other members" },
+    FirstFlag { name: "initial-advertise-peer-urls", value: "URLS", about: "Where the other members reach it" },
     FirstFlag { name: "initial-cluster", value: "NAME=URL,...", about: "The members of a new cluster" },
     FirstFlag { name: "backup-to", value: "URL", about: "Back up to s3://BUCKET/PREFIX or a directory" },
     FirstFlag { name: "restore-from", value: "URL", about: "Bootstrap the cluster from those backups" },
@@ -47,12 +51,22 @@ const FIRST_FLAGS: [FirstFlag; 6] = [
 /// Flags that keep working, although the manual teaches another.
 const OTHER_FORMS: [&str; 4] = ["backup-dir", "restore-settings", "bump-revision", "mark-compacted"];
 
-/// The output of `--help`: a few flags to start with, and then every flag of the table, by group.
-pub(super) fn full() -> String {
-    let mut text = format!("{INTRO}\nFlags to start with (all flags follow):\n");
+/// The output of `--help` on a terminal: a few flags to start with.
+pub(super) fn common() -> String {
+    opening() + "\nAll options: kuorum help server\n"
+}
+
+fn opening() -> String {
+    let mut text = format!("{INTRO}\nFlags to start with:\n");
     for FirstFlag { name, value, about } in FIRST_FLAGS {
-        text += &format!("    {:32} {about}\n", format!("--{name} {value}"));
+        text += &format!("    {:35} {about}\n", format!("--{name} {value}"));
     }
+    text
+}
+
+/// The output of `kuorum help server`: a few flags to start with, and then every flag of the table, by group.
+pub(super) fn full() -> String {
+    let mut text = opening();
     text += "\nEach flag can be set by a variable too: --some-flag by ETCD_SOME_FLAG. The command line wins.\n";
     let is_other_form = |flag: &&Flag| OTHER_FORMS.contains(&flag.name);
     let has_no_effect = |flag: &&Flag| flag.effect != FlagEffect::Works;

@@ -7,7 +7,7 @@ const HEAD: &str = r#"# Server flags reference
 
 <!-- Generated from node/crates/config/src. To update: UPDATE_GOLDENFILES=1 cargo test -p kuorum-config reference -->
 
-The server accepts the flags of etcd 3.7 and some of its own. `kuorum --help` prints the same list.
+The server accepts the flags of etcd 3.7 and some of its own. `kuorum help server` prints the same list.
 
 - Flags have Go's syntax: `--name=value` or `--name value`. A boolean takes its value only after `=`.
 - The last of a repeated flag wins, [with two exceptions](../configuration.md#repeated-flags).

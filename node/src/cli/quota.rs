@@ -4,18 +4,22 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use kuorum_client::access::ClusterFlags;
+use kuorum_client::connection::MemberConnection;
+use kuorum_client::consent::ConsentFlag;
 use kuorum_client::output::{self, OutputFormat, key_text, member_label};
 use kuorum_client::units::{size, size_text, time_text};
 use kuorum_client::usage;
 use kuorum_plugin_tools::quota_decision::{decision_json, decision_text};
-use kuorum_policy_file::effects::{self, InForce};
-use kuorum_policy_file::rollout;
+use kuorum_policy_file::effects::InForce;
+use kuorum_policy_file::{quota_change, rollout};
 use kuorum_proto::kuorum::v1::{
-    PrefixLimit, PrefixUsage, QuotaMember, QuotaSetRequest, QuotaShowRequest, QuotaShowResponse,
+    PrefixLimit, PrefixUsage, QuotaMember, QuotaSetRequest, QuotaShowRequest, QuotaShowResponse, QuotaSize,
 };
+use kuorum_state::policy::quota;
 use serde_json::{Value, json};
 
 #[derive(Args, Debug)]
@@ -38,15 +42,27 @@ enum QuotaCommand {
         cluster: ClusterFlags,
     },
     /// Set the quota of all members, without a restart. It overrides --quota-backend-bytes.
+    ///
+    /// A quota below the size of the store stops writes. The command warns of that, and on a terminal asks first.
     Set {
         /// Bytes, or a size such as 512MiB or 8GiB.
         #[arg(value_parser = size)]
         size: u64,
         #[command(flatten)]
-        cluster: ClusterFlags,
+        change: ChangeFlags,
     },
     /// Let each member use its own --quota-backend-bytes again.
-    Reset(ClusterFlags),
+    ///
+    /// A flag below the size of the store stops writes. The command warns of that, and on a terminal asks first.
+    Reset(ChangeFlags),
+}
+
+#[derive(Args, Debug)]
+struct ChangeFlags {
+    #[command(flatten)]
+    consent: ConsentFlag,
+    #[command(flatten)]
+    cluster: ClusterFlags,
 }
 
 /// Runs `kuorum quota` with these arguments.
@@ -66,31 +82,58 @@ pub(super) fn execute(QuotaArgs { output, command }: QuotaArgs) -> anyhow::Resul
             }
             Ok(())
         }),
-        QuotaCommand::Set { size, cluster } => set(&cluster, output, Some(size)),
-        QuotaCommand::Reset(cluster) => set(&cluster, output, None),
+        QuotaCommand::Set { size, change } => set(&change, output, Some(size)),
+        QuotaCommand::Reset(change) => set(&change, output, None),
     }
 }
 
 /// Sets the quota of all members. Without `bytes`, each member uses its own flag again.
-fn set(cluster: &ClusterFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
+fn set(ChangeFlags { consent, cluster }: &ChangeFlags, output: OutputFormat, bytes: Option<u64>) -> anyhow::Result<()> {
     let request = QuotaSetRequest { quota_bytes: bytes };
     let response = cluster.run(async |member| {
-        let state = rollout::read_plugins(member).await?;
-        if let Some(bytes) = bytes.filter(|_| effects::keeper(&state).is_some()) {
-            let state = rollout::read_state(member).await?;
-            output::warn(effects::of_quota(&state, &InForce::of(&state), bytes).as_slice());
+        let _token = member.keep_token_alive();
+        let (warning, stops_writes) = foresee(member, QuotaSize { bytes }).await?;
+        output::warn(warning.as_slice());
+        if stops_writes {
+            consent.ask().await.map_err(|error| anyhow!("{error:#}; the quota is unchanged"))?;
         }
+
         let response = member.call(async |client| client.set_quota(request).await).await?;
-        let shown = member.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await;
-        // The quota is set, so a failure of this read must not fail the command.
-        if shown.is_ok_and(|shown| !shown.full_members.is_empty()) {
-            output::say("warning: the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`");
+        if warning.is_none() {
+            let shown = member.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await;
+            // The quota is set, so a failure of this read must not fail the command.
+            if shown.is_ok_and(|shown| !shown.full_members.is_empty()) {
+                output::say("warning: the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`");
+            }
         }
         Ok(response)
     })?;
     let value = json!({ "quota_bytes": response.quota_bytes, "is_set": bytes.is_some() });
     output::json_or_line(output, &value, &quota_text(response.quota_bytes, bytes.is_some()));
     Ok(())
+}
+
+/// Returns the warning for a new quota, and whether that quota stops writes, or may.
+async fn foresee(member: &mut MemberConnection, size: QuotaSize) -> anyhow::Result<(Option<String>, bool)> {
+    // The member refuses this size, and its error says why.
+    if quota::check_size(size).is_err() {
+        return Ok((None, false));
+    }
+
+    match rollout::read_state(member).await {
+        Ok(state) => {
+            let warning = quota_change::warning(&state, &InForce::of(&state), size);
+            Ok((warning, quota_change::stops_writes(&state, size)))
+        }
+        Err(error) => {
+            // Without a login or a quorum, the change would fail too. That error needs no warning before it.
+            rollout::read_plugins(member).await?;
+            let warning = format!(
+                "writes will be refused if the store exceeds the new quota, and its size can't be read: {error:#}"
+            );
+            Ok((Some(warning), true))
+        }
+    }
 }
 
 fn quota_text(bytes: u64, is_set: bool) -> String {

@@ -864,6 +864,12 @@ pub struct QuotaMember {
     pub disk_free_bytes: u64,
     #[prost(bool, tag = "7")]
     pub is_standby: bool,
+    /// The size that the quota limits: db_bytes without most of the garbage. Absent from older builds.
+    #[prost(uint64, optional, tag = "8")]
+    pub counted_bytes: ::core::option::Option<u64>,
+    /// The quota from its --quota-backend-bytes; 0 means no quota. Absent from older builds.
+    #[prost(uint64, optional, tag = "9")]
+    pub flag_quota_bytes: ::core::option::Option<u64>,
 }
 impl ::prost::Name for QuotaMember {
     const NAME: &'static str = "QuotaMember";
@@ -2104,6 +2110,9 @@ pub struct PluginKeysTrial {
     /// All of it, for people. It follows the words "it would".
     #[prost(string, tag = "6")]
     pub text: ::prost::alloc::string::String,
+    /// Set if the guard matches most of the store, and allowed no put of the preflight check.
+    #[prost(bool, tag = "7")]
+    pub stops_writes: bool,
 }
 impl ::prost::Name for PluginKeysTrial {
     const NAME: &'static str = "PluginKeysTrial";
@@ -2179,6 +2188,9 @@ pub struct PolicyForecast {
     /// The ids of the backups that go.
     #[prost(string, repeated, tag = "4")]
     pub delete: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set if the first decision of a quota plugin raises the alarm NOSPACE.
+    #[prost(bool, tag = "15")]
+    pub raises_no_space: bool,
     /// A sentence for each prefix that has reached its limit.
     #[prost(string, repeated, tag = "5")]
     pub exceeded_limits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -4736,6 +4748,12 @@ pub struct SpaceResponse {
     /// Whether its disk is nearly full, or would soon be again. Older builds leave it out.
     #[prost(bool, tag = "9")]
     pub is_disk_low: bool,
+    /// The size that the quota limits. Older builds leave it out.
+    #[prost(uint64, optional, tag = "10")]
+    pub counted_bytes: ::core::option::Option<u64>,
+    /// Its --quota-backend-bytes; 0 means no quota. Older builds leave it out.
+    #[prost(uint64, optional, tag = "11")]
+    pub flag_quota_bytes: ::core::option::Option<u64>,
 }
 impl ::prost::Name for SpaceResponse {
     const NAME: &'static str = "SpaceResponse";

@@ -3,11 +3,11 @@
 use kuorum_proto::etcdserverpb::alarm_request::AlarmAction;
 use kuorum_proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, PutRequest};
 use kuorum_tests::client::Client;
-use kuorum_tests::kv;
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::quota;
+use kuorum_tests::plugin_command::{on_terminal, quota};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
+use kuorum_tests::{eventually, kv};
 
 const VALUE_BYTES: usize = 32 << 10;
 /// Keys that are written over and over.
@@ -128,4 +128,55 @@ async fn a_higher_quota_ends_its_own_alarm_and_no_other() {
     client.maintenance.alarm(same).await.unwrap();
     assert!(quota(&member, &["set", "1GiB"]).err.contains("NOSPACE is still raised"));
     member.restart().await.put("k", "").await.unwrap_err();
+}
+
+/// Starts a member whose store is larger than its flag allows, under a quota that is set.
+async fn above_its_flag() -> Member {
+    let member = Member::started(&Subject::kuorum(), &["--quota-backend-bytes=1048576"]).await;
+    assert_eq!(quota(&member, &["set", "1GiB"]).err, "");
+    let mut random = Random::new(7);
+    for number in 0..4 {
+        member.client().kv.put(kv::put(format!("k{number}"), random.bytes(1 << 20))).await.unwrap();
+    }
+    let in_use_bytes = || quota(&member, &["show"]).json()["members"][0]["in_use_bytes"].as_u64();
+    eventually!(in_use_bytes() > Some(3 << 20), "the size is not measured");
+    member
+}
+
+#[tokio::test]
+async fn a_script_is_warned_once_of_a_quota_that_stops_writes() {
+    let member = above_its_flag().await;
+    for (words, limit) in
+        [(&["set", "2MiB"][..], "the new quota is 2.0 MiB"), (&["reset"], "--quota-backend-bytes is 1.0 MiB")]
+    {
+        let changed = quota(&member, words);
+        assert_eq!((changed.code, changed.err.lines().count()), (0, 1), "{changed:?}");
+        assert!(changed.err.starts_with("warning: writes will be refused: member "), "{changed:?}");
+        assert!(changed.err.contains(limit), "{changed:?}");
+        let refusal = member.client().put("k", "").await.unwrap_err();
+        assert_eq!(refusal.message(), "etcdserver: mvcc: database space exceeded");
+
+        assert_eq!(quota(&member, &["set", "1GiB"]).err, "");
+        member.client().put("k", "").await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn a_terminal_is_asked_before_a_quota_stops_writes() {
+    let member = above_its_flag().await;
+    std::fs::write(member.home().join("policies.toml"), "quota = \"reset\"\n").unwrap();
+    for (words, typed, is_asked, code, quota_mib) in [
+        ("quota set 2MiB", "n\n", true, 1, 1024),
+        ("quota reset", "\n", true, 1, 1024),
+        ("plugin apply -f policies.toml", "no\n", true, 1, 1024),
+        ("quota set 2MiB --yes", "n\n", false, 0, 2),
+        ("quota set 512MiB", "n\n", false, 0, 512),
+        ("quota set 2MiB", "y\n", true, 0, 2),
+    ] {
+        let screen = on_terminal(&member, &format!("\"$KUORUM\" {words} --endpoints {}", member.endpoint()), typed);
+        assert_eq!((screen.out.contains("Continue? [y/N]"), screen.code), (is_asked, code), "{words}: {screen:?}");
+        assert_eq!(screen.out.matches("warning: ").count(), usize::from(quota_mib != 512), "{words}: {screen:?}");
+        assert_eq!(quota(&member, &["show"]).json()["quota_bytes"], quota_mib << 20, "{words}");
+    }
 }

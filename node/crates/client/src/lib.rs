@@ -6,6 +6,7 @@ pub mod access;
 pub mod backups;
 pub mod code_cache;
 pub mod connection;
+pub mod consent;
 pub mod flag_values;
 pub mod help;
 pub mod login;

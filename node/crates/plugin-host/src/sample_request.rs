@@ -57,6 +57,10 @@ impl SampleRequest {
         }
     }
 
+    pub fn has_put(&self) -> bool {
+        self.ops.iter().any(|op| matches!(op, SampleOp::Put { .. }))
+    }
+
     /// Returns a put of an existing key, with its value and its lease.
     pub fn rewrite_of(pair: &KvPair, lease: LeaseTtl) -> Self {
         let put = SampleOp::Put { key: pair.key.to_vec(), value: pair.value.clone(), lease: pair.lease };

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use kuorum_client::access::ClusterFlags;
+use kuorum_client::consent::ConsentFlag;
 use kuorum_client::output::OutputFormat;
 use kuorum_client::units::{duration, positive};
 use kuorum_client::usage::{UsageError, prefix};
@@ -384,6 +385,8 @@ pub(super) struct ActivateArgs {
     pub(super) preflight: PreflightFlags,
     #[command(flatten)]
     pub(super) loss: LossFlag,
+    #[command(flatten)]
+    pub(super) consent: ConsentFlag,
 }
 
 #[derive(Args, Debug)]
@@ -392,6 +395,8 @@ pub(super) struct RollbackArgs {
     pub(super) change: ChangeArgs,
     #[command(flatten)]
     pub(super) loss: LossFlag,
+    #[command(flatten)]
+    pub(super) consent: ConsentFlag,
 }
 
 #[derive(Args, Debug)]

@@ -2,8 +2,9 @@
 //!
 //! Each foresees its change by the cluster's own rules, shows the preview, and then makes the change.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use kuorum_client::connection::MemberConnection;
+use kuorum_client::consent::ConsentFlag;
 use kuorum_client::output::{self, OutputFormat, mode_text};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_policy_file::effects::{Change, InForce, Scope};
@@ -30,6 +31,7 @@ struct ModeChange<'a> {
     run: DryRunFlag,
     preflight: PreflightFlags,
     accepts_loss: bool,
+    consent: ConsentFlag,
 }
 
 #[derive(Clone)]
@@ -47,6 +49,7 @@ pub(super) async fn activate(
     let SetModeArgs { revision, change: flags } = &args.set;
     let change = ModeChange {
         preflight: args.preflight,
+        consent: args.consent,
         accepts_loss: args.loss.accept_loss,
         ..ModeChange::begin(connection, output, &flags.name, flags.run).await?
     };
@@ -103,10 +106,11 @@ pub(super) async fn switch_off(connection: &mut MemberConnection, output: Output
 pub(super) async fn roll_back(
     connection: &mut MemberConnection,
     output: OutputFormat,
-    RollbackArgs { change: args, loss }: &RollbackArgs,
+    RollbackArgs { change: args, loss, consent }: &RollbackArgs,
 ) -> Result<()> {
     let change = ModeChange {
         accepts_loss: loss.accept_loss,
+        consent: *consent,
         ..ModeChange::begin(connection, output, &args.name, args.run).await?
     };
     if let (None, Some(plugin)) = (args.expected_epoch, change.plugin()) {
@@ -152,7 +156,9 @@ impl<'a> ModeChange<'a> {
             // The fate of the history depends on how full the store is.
             before = read_state(connection).await?;
         }
-        Ok(Self { output, name, before, run, preflight: PreflightFlags::default(), accepts_loss: false })
+        // Switching a plugin off must not wait for an answer.
+        let consent = ConsentFlag::GIVEN;
+        Ok(Self { output, name, before, run, preflight: PreflightFlags::default(), accepts_loss: false, consent })
     }
 
     fn plugin(&self) -> Option<&Plugin> {
@@ -187,6 +193,9 @@ impl<'a> ModeChange<'a> {
         if self.run.dry_run {
             self.show(&self.unchanged(), &preview);
             return Ok(());
+        }
+        if preview.stops_writes && !is_enforced {
+            self.consent.ask().await.map_err(|error| anyhow!("{error:#}; no mode was changed"))?;
         }
         let response =
             if self.only_ends_hold(after.as_ref()) { self.unchanged() } else { request.send(connection).await? };

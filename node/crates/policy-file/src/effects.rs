@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::{PluginLoad, PluginMode};
 use kuorum_state::cluster::Feature;
 use kuorum_state::policy::plan::FALLBACK_QUOTA_PERCENT;
 
-pub use self::history::{keeper, of_quota};
+pub use self::history::of_quota;
 use super::plan::{self, ClusterState};
 use super::{diff, unmatched};
 

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result};
 use kuorum_base::{files, warn};
 use kuorum_client::block_on;
 use kuorum_client::connection::MemberConnection;
+use kuorum_client::consent::ConsentFlag;
 use kuorum_external::ExternalConfig;
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{Plugin, PluginMode, QuotaSize};
@@ -54,8 +55,13 @@ impl InitialPolicies {
             let state = rollout::read_state(&mut connection).await?;
             // The keys that a plugin reads can only be written once the cluster serves.
             let preflight = super::preflight::PreflightFlags { force: true };
-            let flags =
-                RolloutFlags { preflight, expected_epoch: None, allow_missing_members: false, wait: PREPARE_TIMEOUT };
+            let flags = RolloutFlags {
+                preflight,
+                consent: ConsentFlag::GIVEN,
+                expected_epoch: None,
+                allow_missing_members: false,
+                wait: PREPARE_TIMEOUT,
+            };
             let plan = Plan::of(&self.0, &state, Unnamed::Remove);
             let rollout = Rollout { flags, before_step, on_preview: &|_| () };
             for warning in rollout.run(&mut connection, &self.0, &plan).await?.preview.warnings {

@@ -21,6 +21,7 @@ pub mod plan;
 pub mod policies;
 pub mod preflight;
 pub mod preview;
+pub mod quota_change;
 pub mod registry;
 pub mod rollout;
 pub mod unmatched;

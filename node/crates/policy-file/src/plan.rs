@@ -8,14 +8,15 @@ use anyhow::{Result, bail};
 use kuorum_client::{output, units};
 use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::{
-    Plugin, PluginLoad, PluginMode, PluginRevision, PluginStanding, PolicyFacts, QuotaDecision, QuotaSize,
+    Plugin, PluginLoad, PluginMode, PluginRevision, PluginStanding, PolicyFacts, QuotaDecision, QuotaMember, QuotaSize,
 };
 use kuorum_state::cluster::Level;
 use kuorum_state::policy::plugins::PLUGINS_MAX;
 use serde_json::Value;
 
-use super::effects::{self, Change, InForce, Scope};
+use super::effects::{Change, InForce, Scope};
 use super::policies::{Policies, WantedPlugin};
+use super::quota_change;
 use crate::preflight::{FailurePolicy, PreflightRevision, Subject};
 
 #[derive(Default)]
@@ -32,6 +33,8 @@ pub struct ClusterState {
     pub quota_bytes: u64,
     /// The size of the largest member's database.
     pub db_bytes: u64,
+    /// The size and the quota flag of each member.
+    pub spaces: Vec<QuotaMember>,
     /// Whether the alarm NOSPACE is raised.
     pub is_full: bool,
     pub decision: Option<QuotaDecision>,
@@ -122,17 +125,18 @@ impl<'a> Plan<'a> {
                 warnings.push(format!("a member can't prepare {}: {failure}", plan.name()));
             }
         }
-        if quota.and_then(|size| size.bytes).is_some_and(|bytes| bytes <= state.db_bytes) {
-            let size = units::size_text(state.db_bytes);
-            warnings.push(format!("the database uses {size} already: with this quota, writes are refused"));
-        }
         if let (None, Some(bytes)) = (policies.quota, state.quota.bytes) {
             warnings.push(format!("the file names no quota; it stays at {}", units::size_text(bytes)));
         }
         let mut plan = Self { state, plugins, others, unnamed, quota, warnings, scope: Scope::Plan };
-        let ends_hold = quota.and_then(|size| effects::of_quota(state, &plan.change().after, size.bytes?));
-        plan.warnings.extend(ends_hold);
+        let of_quota = quota.and_then(|size| quota_change::warning(state, &plan.change().after, size));
+        plan.warnings.extend(of_quota);
         plan
+    }
+
+    /// Returns whether the new quota stops writes that work now, or may.
+    pub(crate) fn quota_stops_writes(&self) -> bool {
+        self.quota.is_some_and(|size| quota_change::stops_writes(self.state, size))
     }
 
     pub fn change(&self) -> Change<'a> {

@@ -147,6 +147,22 @@ impl PreflightOutcome {
         lines
     }
 
+    /// Returns the warning for a revision that would stop the writes of the whole cluster.
+    pub(crate) fn write_stop_warning(&self) -> Option<String> {
+        let name = &self.name;
+        let raises = |side: &Option<PolicyForecast>| side.as_ref().is_some_and(|forecast| forecast.raises_no_space);
+        if self.plans.iter().any(|plan| raises(&plan.after) && !raises(&plan.before)) {
+            return Some(format!("writes will be refused: {name} raises the alarm NOSPACE at once"));
+        }
+
+        let keys = self.existing_keys.as_ref().filter(|keys| keys.stops_writes)?;
+        Some(format!(
+            "writes may be refused: {name} allowed no put of the preflight check, which tried new keys and {} of the \
+             existing ones as a client without a user",
+            keys.checked
+        ))
+    }
+
     /// Drops the forecasts of a kind, since the revision would not decide for it.
     pub(crate) fn drop_forecasts(&mut self, kind: PolicyKind) {
         for plan in self.plans.iter_mut().filter(|plan| plan.kind == kind.as_str()) {
@@ -173,7 +189,7 @@ impl PreflightOutcome {
     }
 
     pub(crate) fn keys_json(&self) -> Option<Value> {
-        let PluginKeysTrial { matched, checked, refused, failed, examples, text } = self.existing_keys.as_ref()?;
+        let PluginKeysTrial { matched, checked, refused, failed, examples, text, .. } = self.existing_keys.as_ref()?;
         let example = |PluginKeyExample { key, text }: &PluginKeyExample| json!({ "key": key_text(key), "text": text });
         Some(json!({
             "plugin": self.name,
@@ -188,7 +204,7 @@ impl PreflightOutcome {
 }
 
 fn forecast_json(
-    PolicyForecast { text, compact_at_ms, compact_to, delete, exceeded_limits, overflow }: &PolicyForecast,
+    PolicyForecast { text, compact_at_ms, compact_to, delete, exceeded_limits, overflow, .. }: &PolicyForecast,
 ) -> Value {
     let overflow_json = |HistoryOverflow { text, at_ms, bytes_per_s }: &HistoryOverflow| json!({ "text": text, "at_ms": at_ms, "bytes_per_s": bytes_per_s });
     json!({

@@ -35,6 +35,8 @@ pub struct LossFlag {
 pub struct Preview {
     preflights: Vec<PreflightOutcome>,
     pub warnings: Vec<String>,
+    /// Whether a plugin that the change enforces would refuse all writes. A warning says so.
+    pub stops_writes: bool,
 }
 
 impl Preview {
@@ -64,6 +66,11 @@ impl Preview {
                 for (kind, _) in change.after.overruling(&tried.name) {
                     tried.drop_forecasts(kind);
                 }
+            }
+            let is_enforced = change.scope != Scope::Load && change.after.0.contains_key(&tried.name);
+            if is_enforced && let Some(warning) = tried.write_stop_warning() {
+                preview.warnings.insert(0, warning);
+                preview.stops_writes = true;
             }
             preview.warnings.append(&mut tried.warnings);
             preview.preflights.push(tried);

@@ -8,6 +8,7 @@ use clap::Args;
 use kuorum_base::clock::Stopwatch;
 use kuorum_base::command::{Command, PluginAction};
 use kuorum_client::connection::MemberConnection;
+use kuorum_client::consent::ConsentFlag;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_client::units::seconds;
 use kuorum_plugin_host::PolicyKind;
@@ -52,6 +53,8 @@ pub struct RolloutFlags {
     pub wait: Duration,
     #[command(flatten)]
     pub preflight: PreflightFlags,
+    #[command(flatten)]
+    pub consent: ConsentFlag,
 }
 
 impl RolloutFlags {
@@ -116,6 +119,7 @@ pub async fn read_state(connection: &mut MemberConnection) -> Result<ClusterStat
         quota_bytes: quota.quota_bytes,
         db_bytes: quota.members.iter().map(|member| member.db_bytes).max().unwrap_or(0),
         is_full: !quota.full_members.is_empty(),
+        spaces: quota.members,
         ..read_plugins(connection).await?
     })
 }
@@ -223,7 +227,12 @@ impl Rollout<'_> {
             self.prepare(connection, plugin, loaded).await?;
         }
         let preview = Preview::of(connection, &plan.change(), plan.subjects(loaded), self.flags.preflight).await;
-        preview.inspect(self.on_preview).map_err(|error| anyhow!("{error:#}; no mode was changed"))
+        let unchanged = |error| anyhow!("{error:#}; no mode was changed");
+        let preview = preview.inspect(self.on_preview).map_err(unchanged)?;
+        if preview.stops_writes || plan.quota_stops_writes() {
+            self.flags.consent.ask().await.map_err(unchanged)?;
+        }
+        Ok(preview)
     }
 
     /// Takes back the new revisions and a raised quota.

@@ -346,6 +346,11 @@ impl Admitter {
         self.quota.effective_bytes(self.limits.quota_bytes)
     }
 
+    /// The quota from this member's flag, which applies while no cluster-wide one is set. `None` when it is off.
+    pub fn flag_quota_bytes(&self) -> Option<u64> {
+        self.limits.quota_bytes
+    }
+
     /// The last known free space of the store's disk, in bytes.
     pub fn disk_free_bytes(&self) -> u64 {
         self.disk_usage.disk_free_bytes()

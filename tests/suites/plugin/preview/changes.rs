@@ -4,7 +4,7 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, kuorum, quota};
+use kuorum_tests::plugin_command::{ask, backup, kuorum, on_terminal, quota, run_with};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
@@ -162,6 +162,32 @@ async fn the_preview_warns_of_a_retention_that_outgrows_the_quota() {
     assert!(week["warnings"].to_string().contains("would reach the quota of"), "{week}");
     let minutes = configure(member, &json!({ "keep": "2m" }), &["--dry-run"]);
     assert!(!minutes.to_string().contains("would reach"), "{minutes}");
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn a_plugin_that_stops_all_writes_is_enforced_only_after_a_warning_and_a_question() {
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &[]).await;
+    let member = &cluster.members[0];
+    put(&cluster, 0, "k", "v").await.unwrap();
+    let guard = "/* kuorum\nname = 'own'\nkind = 'admission'\nadmission.match = [{ ops = ['put'], prefix = '' }]\n*/\n\
+        export function check() { return { deny: 'closed' }; }";
+    let alarm = script("quota", "evaluate() { return { alarm: 'nospace', limits: [] }; }");
+
+    for (text, warning) in [(guard, "own allowed no put"), (alarm.as_str(), "own raises the alarm NOSPACE")] {
+        assert!(!load_script(&cluster, 0, text, &[]).err.contains(warning), "a load stops nothing");
+        let line = format!("\"$KUORUM\" plugin activate own --endpoints {}", member.endpoint());
+        let declined = on_terminal(member, &line, "n\n");
+        assert!(declined.code == 1 && declined.out.contains(warning) && declined.out.contains("[y/N]"), "{declined:?}");
+        put(&cluster, 0, "k", "v").await.unwrap();
+
+        let activated = ask(member, &["activate", "own"]);
+        assert!(activated.code == 0 && activated.err.contains(warning), "{activated:?}");
+        let refused = run_with(&[], &["keys", "put", "k", "v", "--endpoints", &member.endpoint()]);
+        assert!(refused.refusal().starts_with("kuorum keys put: refused: "), "{refused:?}");
+        ask(member, &["off", "own"]).json();
+        ask(member, &["remove", "own"]).json();
+    }
 }
 
 #[tokio::test]

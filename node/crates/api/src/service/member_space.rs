@@ -65,6 +65,8 @@ async fn space_local(node: &Node, _: &SpaceRequest) -> Result<SpaceResponse> {
         p99_write_us: metrics::get().recent.writes.p99_us(),
         lacks_room: node.admitter.is_disk_full(),
         is_disk_low: node.admitter.is_disk_low(),
+        counted_bytes: Some(sizes.counted_bytes()),
+        flag_quota_bytes: Some(node.admitter.flag_quota_bytes().unwrap_or(0)),
     })
 }
 

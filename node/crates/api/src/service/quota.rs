@@ -90,7 +90,8 @@ fn monitored_prefixes(node: &Node) -> Vec<Bytes> {
 }
 
 fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
-    let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, .. } = space.copied().unwrap_or_default();
+    let SpaceResponse { db_bytes, in_use_bytes, disk_free_bytes, counted_bytes, flag_quota_bytes, .. } =
+        space.copied().unwrap_or_default();
     QuotaMember {
         id: member.id.0,
         is_standby: member.is_standby(),
@@ -99,6 +100,8 @@ fn quota_member(space: Option<&SpaceResponse>, member: Member) -> QuotaMember {
         db_bytes,
         in_use_bytes,
         disk_free_bytes,
+        counted_bytes,
+        flag_quota_bytes,
     }
 }
 

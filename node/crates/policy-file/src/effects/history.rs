@@ -185,7 +185,7 @@ pub fn of_quota(state: &ClusterState, after: &InForce, quota_bytes: u64) -> Opti
 }
 
 /// Returns the compaction plugin in force, or else the one whose history is held.
-pub fn keeper(state: &ClusterState) -> Option<String> {
+fn keeper(state: &ClusterState) -> Option<String> {
     let held_for = state.facts.as_ref().map(|facts| facts.history_held_for.clone()).filter(|name| !name.is_empty());
     InForce::of(state).decider(PolicyKind::Compaction).map(|decider| decider.name.clone()).or(held_for)
 }

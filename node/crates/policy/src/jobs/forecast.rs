@@ -234,7 +234,7 @@ impl<'a> Forecast<'a> {
         }
         let limits = if limits.is_empty() { "no prefix".to_owned() } else { some_of(&limits) };
         let text = format!("would {}, and limit {limits}", alarm_action(decision.alarm));
-        PolicyForecast { exceeded_limits, ..self.saying(&text) }
+        PolicyForecast { exceeded_limits, raises_no_space: decision.alarm == Alarm::Nospace, ..self.saying(&text) }
     }
 
     /// Calls `step` now and at later times, until the week is over, a call fails, or the time is used up.

@@ -20,6 +20,8 @@ const KEYS_MAX: u64 = 10_000;
 const TIME_MAX: Duration = Duration::from_secs(5);
 /// Keys that are read at once. Each value may have 1.5 MiB.
 const PAGE_KEYS: usize = 32;
+/// The fewest refused keys that show a guard of some prefixes to refuse everything. Fewer may simply be wrong.
+const TELLING_KEYS_MIN: u64 = 10;
 const EXAMPLES_MAX: usize = 3;
 const SHOWN_CHARS_MAX: usize = 200;
 
@@ -28,6 +30,8 @@ pub(super) struct KeysPreflight<'a> {
     pub(super) store: &'a CurrentStore,
     pub(super) leases: &'a Leases,
     pub(super) surroundings: Surroundings,
+    /// Whether the guard has allowed a generated put.
+    pub(super) has_allowed_put: bool,
 }
 
 /// How far the keys of one prefix are tried.
@@ -35,6 +39,13 @@ struct Share {
     began: Stopwatch,
     time: Duration,
     keys: u64,
+}
+
+/// The keys of the whole store, and whether the guard matches every possible key.
+#[derive(Clone, Copy)]
+struct StoreCoverage {
+    keys: u64,
+    is_all_matched: bool,
 }
 
 impl<'a> KeysPreflight<'a> {
@@ -62,6 +73,8 @@ impl<'a> KeysPreflight<'a> {
             )?;
         }
         result.matched = result.matched.max(result.checked);
+        let store = StoreCoverage { keys: self.store.get().usage_below(b"").keys, is_all_matched: prefixes == [b""] };
+        result.stops_writes = !self.has_allowed_put && refuses_the_store(&result, store);
         Ok(Some(PluginKeysTrial { text: text_of(&result), ..result }))
     }
 
@@ -97,6 +110,13 @@ impl<'a> KeysPreflight<'a> {
     }
 }
 
+/// Returns whether the guard matches most of the store, and has refused every key that it was asked about. A guard that
+/// freezes a small part of the store is doing its job.
+fn refuses_the_store(trial: &PluginKeysTrial, store: StoreCoverage) -> bool {
+    let checked_min = if store.is_all_matched { 1 } else { TELLING_KEYS_MIN };
+    trial.checked >= checked_min && trial.refused == trial.checked && trial.matched > store.keys / 2
+}
+
 fn count(result: &mut PluginKeysTrial, pair: &KvPair, answer: Result<Verdict, PluginFailure>) {
     result.checked += 1;
     let (count, text) = match answer {
@@ -129,4 +149,24 @@ fn text_of(PluginKeysTrial { matched, checked, refused, failed, examples, .. }: 
         text += &format!("; for example {}", Vec::from_iter(examples.iter().map(example)).join(", "));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_guard_that_refuses_most_of_the_store_stops_its_writes() {
+        for (matched, checked, refused, keys, is_all_matched, expected) in [
+            (1, 1, 1, 1, true, true),
+            (50_000, 10_000, 10_000, 50_010, false, true),
+            (50_000, 10_000, 9_999, 50_010, false, false),
+            (100, 100, 100, 50_000, false, false),
+            (1, 1, 1, 1, false, false),
+            (0, 0, 0, 0, true, false),
+        ] {
+            let trial = PluginKeysTrial { matched, checked, refused, ..PluginKeysTrial::default() };
+            assert_eq!(refuses_the_store(&trial, StoreCoverage { keys, is_all_matched }), expected, "{trial:?}");
+        }
+    }
 }

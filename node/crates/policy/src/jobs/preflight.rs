@@ -10,7 +10,7 @@ use std::time::Duration;
 use kuorum_base::clock::{Stopwatch, date};
 use kuorum_plugin_host::quota::MemberUsage;
 use kuorum_plugin_host::{
-    Ctx, PluginFailure, PolicyKind, PreparedPlugin, Space, Surroundings, TestInstance, notices_text,
+    Ctx, PluginFailure, PolicyKind, PreparedPlugin, Space, Surroundings, TestInstance, Verdict, notices_text,
 };
 use kuorum_proto::kuorum::v1::{PluginTrialPlan, PluginTrialResponse, PolicyForecast};
 use kuorum_state::cluster::Feature;
@@ -152,16 +152,28 @@ impl Preflight {
         let surroundings =
             Surroundings { ctx, space, last_verified_backup: self.context.loaded_plugins.last_verified_backup() };
         let (mut first_failure, mut has_answered) = (None, false);
+        let mut has_allowed_put = false;
         for request in self.plugin.generated_requests().take_while(|_| began.elapsed() < GENERATED_TIME_MAX) {
             match request.with(surroundings, |input| self.plugin.preflight_instance()?.admission(input)) {
-                Ok(_) => has_answered = true,
+                Ok(answer) => {
+                    has_answered = true;
+                    has_allowed_put |= request.has_put() && !matches!(answer.verdict, Verdict::Deny { .. });
+                }
                 Err(failure) => {
                     first_failure
                         .get_or_insert_with(|| format!("a generated {}: {}", request.title(), failure.reason()));
                 }
             }
         }
-        match (KeysPreflight { plugin: &self.plugin, store: &self.context.store, leases, surroundings }).run() {
+        match (KeysPreflight {
+            plugin: &self.plugin,
+            store: &self.context.store,
+            leases,
+            surroundings,
+            has_allowed_put,
+        })
+        .run()
+        {
             Ok(keys) => response.existing_keys = keys,
             Err(problem) => response.warnings.push(problem),
         }

@@ -3,6 +3,7 @@
 
 mod backups;
 mod copies;
+mod followers;
 mod json;
 mod printed_commands;
 mod problems;
@@ -23,6 +24,7 @@ use kuorum_proto::kuorum::v1::{
     CertificateStatus, ClusterEvent, ClusterStatusResponse, MemberStatus, Problem, Severity,
 };
 
+use self::followers::Followers;
 use self::survey::Survey;
 
 const EVENTS_SHOWN: usize = 8;
@@ -76,18 +78,25 @@ enum FailOn {
 /// Prints the status. The exit code is 0 unless a problem is at least as severe as `--fail-on`.
 pub(super) fn execute(StatusArgs { fail_on, verbose, events, output, cluster }: StatusArgs) -> Result<ExitCode> {
     let members = cluster.resolve()?;
-    let Survey { mut status, unknown } = kuorum_client::block_on(survey::survey(&members))?;
+    let Survey { mut status, unknown } = match kuorum_client::block_on(survey::survey(&members)) {
+        Ok(survey) => survey,
+        Err(failure) => return followers::show_alone(&members, output, failure),
+    };
+    let followers = Followers::of_unreachable(&status)?;
     printed_commands::complete(&mut status, &members, output);
     status.groups = group_by_cause(&status);
 
     match output {
         OutputFormat::Json => {
             status.events.truncate(events.unwrap_or(usize::MAX));
-            output::json(&json::status_json(&status, &unknown));
+            let mut value = json::status_json(&status, &unknown);
+            value["etcd_followers"] = followers.json();
+            output::json(&value);
         }
         OutputFormat::Table => {
             show_table(&mut status, Detail::choose(verbose), events);
             table::show_failed_endpoints(&unknown);
+            followers.show();
         }
     }
 

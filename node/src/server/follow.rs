@@ -39,6 +39,7 @@ use kuorum_lifecycle::start::Opened;
 use kuorum_lifecycle::takeover::move_in::DirMove;
 use kuorum_lifecycle::takeover::{self, DataLocation};
 use kuorum_member::flags::{url_texts, warn_if_unfit};
+use kuorum_member::follower::{Hashes, State};
 use kuorum_member::takeover_layout::LEGACY_DIR;
 use kuorum_net::tls::MemberTls;
 use kuorum_snapshot::{EtcdDataDir, RestoreError};
@@ -52,7 +53,7 @@ use self::etcd::EtcdFiles;
 use self::maintenance::Maintenance;
 use self::peers::PeerCheck;
 use self::replica::Replica;
-use self::status::{Hashes, State, StatusReport};
+use self::status::StatusReport;
 use crate::server::signals::{Signals, notify_systemd, report_ready, set_deferred};
 
 /// How often etcd's locks are checked. This delay is part of the pause in writes.
@@ -136,7 +137,7 @@ pub(super) fn run(
     let lock = takeover::lock_path(&config.member.data_dir, File::try_lock, "another process follows or serves")?;
     let etcd = EtcdFiles::of(config);
     let staged = takeover::staged(config, &etcd.dirs);
-    let (member_dir, status) = (MemberDir::pin_data(config)?, StatusReport::new(&staged.member.data_dir));
+    let (member_dir, status) = (MemberDir::pin_data(config)?, StatusReport::new(config, &staged.member.data_dir));
     // On NFS, the lock of a directory is known only to its own host.
     member_dir.check_is_unused()?;
     let mut mirror =
@@ -281,6 +282,7 @@ impl EtcdMirror<'_> {
     ) -> Result<(BoundListeners, File, Stopwatch)> {
         let (mut polled, mut checked, mut is_behind) = (Stopwatch::start(), Stopwatch::start(), true);
         let peers = PeerCheck::start(replica.members.list(), replica.identity.member_id, self.security.peers.clone())?;
+        self.status.record_identity(replica.identity);
         let has_simple_tokens = matches!(self.config.auth.tokens, TokenConfig::Simple { .. });
         let mut etcd = None;
         loop {

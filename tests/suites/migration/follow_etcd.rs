@@ -109,6 +109,10 @@ async fn a_closed_peer_port_and_a_placeholder_are_reported_before_the_takeover_a
     let error = status.unreachable_peers[0]["error"].as_str().unwrap();
     assert!(error.contains(&site.etcd.members[2].advertised_peer_url()), "{status:?}");
     site.kuorum.members[0].wait_for_log("open its port, before the takeover");
+    let obstacle = format!("no: it can't reach the peer URL of {}", site.etcd.members[2].name);
+    eventually!(site.status(0, "table").await.out.contains(&obstacle), "{:?}", site.status(0, "table").await);
+    let shown = site.status(0, "table").await;
+    assert!(shown.code == 1 && shown.out.contains(" of 3 followers on this machine"), "{shown:?}");
     site.switch_warm().await;
 }
 
@@ -499,10 +503,23 @@ async fn a_follower_that_is_started_wrongly_says_so_and_harms_nothing() {
 #[ignore = "needs etcd"]
 async fn a_follower_warns_of_clients_as_soon_as_etcd_has_authentication() {
     let mut site = Site::lone(&["--bcrypt-cost=4"]).await;
+    assert!(site.status(0, "table").await.refusal().contains("or etcd"));
     assert!(site.follow(0).await.client_warnings.is_empty());
+    eventually!(site.status(0, "json").await.code == 0, "{:?}", site.status(0, "json").await);
+    let shown = site.status(0, "json").await.json();
+    let (follower, member) = (&shown["etcd_followers"][0], &shown["etcd_members"][0]);
+    assert!(
+        follower["is_ready"] == true && follower["revision"] == 1 && follower["member_id"] == member["id"],
+        "{shown}"
+    );
+
     let setup = [login::add_user("root", "root"), login::grant_role("root", "root"), login::enable()];
     login::make_all(&site.etcd.client(0).channel, &setup, None).await;
     let status = site.reports(0, |status| !status.client_warnings.is_empty()).await;
     assert_eq!(Vec::from_iter(status.client_warnings.iter().map(|warning| &warning["code"])), ["tokens-end"]);
     site.kuorum.members[0].wait_for_log("clients may fail after the takeover");
+
+    // etcd now lists its members only after a login, but the follower needs none.
+    let warning = "warning: clients may fail after the takeover: tokens-end";
+    eventually!(site.status(0, "table").await.out.contains(warning), "{:?}", site.status(0, "table").await);
 }

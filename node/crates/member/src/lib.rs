@@ -2,6 +2,7 @@
 //!
 //! - [`flags`] derives a member's ids and timeouts from its flags. [`history`] distinguishes clusters with equal ids.
 //! - [`member_state`] is what a member reports of itself, and [`pod`] where it runs.
+//! - [`follower`] is what it reports before that, while it follows a running etcd.
 //! - [`high_water`] is what it remembers of recoveries on other machines.
 //! - [`leadership`] decides when `--leader-priority` transfers leadership.
 //! - [`layout`] and [`takeover_layout`] name the files of a data directory.
@@ -9,6 +10,7 @@
 //! This crate writes no file, and knows nothing of how a member starts or heals.
 
 pub mod flags;
+pub mod follower;
 pub mod high_water;
 pub mod history;
 pub mod layout;

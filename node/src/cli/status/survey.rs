@@ -274,9 +274,10 @@ async fn ask_status(members: &ClusterEndpoints, url: &str) -> Result<ClusterStat
     let request = ClusterStatusRequest { with_events: true, endpoint: url.to_owned(), ..Default::default() };
     match connection.in_time(MonitorClient::new(connection.service.clone()).status(request)).await? {
         Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(anyhow!("{url} runs a build without this command, or etcd: upgrade it, or name an upgraded member"))
-        }
+        Err(status) if status.code() == Code::Unimplemented => Err(anyhow!(
+            "{url} runs a build without this command, or etcd: upgrade it, or name an upgraded member; during a \
+                 migration, run this command on the machine of a follower"
+        )),
         Err(status) => Err(connection.error_of(&status)),
     }
 }

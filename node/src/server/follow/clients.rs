@@ -1,6 +1,9 @@
 //! Decides which clients of the running etcd may fail after the takeover. The migration guide has a row for each code.
 
-use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+
+use kuorum_member::follower::ClientWarning;
+use serde::Deserialize;
 
 /// The patch release of an etcd 3.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -17,34 +20,32 @@ pub(super) struct RunningEtcd {
     pub(super) has_simple_tokens: bool,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub(super) struct ClientWarning {
-    pub(super) code: &'static str,
-    pub(super) text: &'static str,
-}
+const LOGIN_REQUIRED: ClientWarning = warning(
+    "login-required",
+    "with authentication, this etcd may serve the member list, status, alarms and leases without a login, and \
+     let anybody compact. Kuorum does not. Patroni up to 4.1.0 then makes PostgreSQL read-only, or fails at its \
+     next start: first update the clients, and etcd to its last patch release",
+);
+const STRICTER_PERMISSIONS: ClientWarning = warning(
+    "stricter-permissions",
+    "Kuorum checks permissions that this etcd may not: in transactions, for the keys of a lease, and for a \
+     watch to the end of the keyspace. First grant each user the keys that it uses",
+);
+const TOKENS_END: ClientWarning = warning(
+    "tokens-end",
+    "the takeover ends all tokens. jetcd 0.8.6 and Patroni 3.0.2 do not log in again to renew a lease, and so \
+     lose it. A jetcd watch may later get events twice. Update Patroni first, and restart jetcd programs right \
+     after the takeover",
+);
+const OLDER_API: ClientWarning = warning(
+    "older-api",
+    "this etcd may be older than 3.6.6, and Kuorum answers some calls as 3.7 does: first check the clients for \
+     the v2 API, the peer port, watches at a negative or future revision, and weak TLS",
+);
 
-const LOGIN_REQUIRED: ClientWarning = ClientWarning {
-    code: "login-required",
-    text: "with authentication, this etcd may serve the member list, status, alarms and leases without a login, and \
-           let anybody compact. Kuorum does not. Patroni up to 4.1.0 then makes PostgreSQL read-only, or fails at its \
-           next start: first update the clients, and etcd to its last patch release",
-};
-const STRICTER_PERMISSIONS: ClientWarning = ClientWarning {
-    code: "stricter-permissions",
-    text: "Kuorum checks permissions that this etcd may not: in transactions, for the keys of a lease, and for a \
-           watch to the end of the keyspace. First grant each user the keys that it uses",
-};
-const TOKENS_END: ClientWarning = ClientWarning {
-    code: "tokens-end",
-    text: "the takeover ends all tokens. jetcd 0.8.6 and Patroni 3.0.2 do not log in again to renew a lease, and so \
-           lose it. A jetcd watch may later get events twice. Update Patroni first, and restart jetcd programs right \
-           after the takeover",
-};
-const OLDER_API: ClientWarning = ClientWarning {
-    code: "older-api",
-    text: "this etcd may be older than 3.6.6, and Kuorum answers some calls as 3.7 does: first check the clients for \
-           the v2 API, the peer port, watches at a negative or future revision, and weak TLS",
-};
+const fn warning(code: &'static str, text: &'static str) -> ClientWarning {
+    ClientWarning { code: Cow::Borrowed(code), text: Cow::Borrowed(text) }
+}
 
 impl Release {
     /// Reads the body of `/version`.
@@ -100,8 +101,8 @@ mod tests {
             ("3.5.33", true, &all[2..]),
             ("3.6.8", true, &all[..3]),
             ("3.7.0-rc.1", true, &all[1..3]),
-            ("3.7.3", true, &[TOKENS_END]),
-            ("3.4.23", false, &[OLDER_API]),
+            ("3.7.3", true, &all[2..3]),
+            ("3.4.23", false, &all[3..]),
             ("3.7.3", false, &[]),
         ] {
             let release = Release::of_page(format!(r#"{{"etcdserver":"{version}"}}"#).as_bytes());

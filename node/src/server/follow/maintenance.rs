@@ -13,12 +13,13 @@ use kuorum_base::clock::{Stopwatch, throttle};
 use kuorum_base::warn;
 use kuorum_config::Config;
 use kuorum_maintenance::background::disk::reclaim_garbage;
+use kuorum_member::follower::Hashes;
 use kuorum_snapshot::LiveDatabase;
 use kuorum_store::mvcc::revision::Revision;
 use kuorum_store::mvcc::{ReadError, Store};
 use kuorum_store::storage::StorageError;
 
-use super::status::{HashComparison, Hashes};
+use super::status::HashComparison;
 
 const TICK: Duration = Duration::from_millis(100);
 /// The pause between two comparisons. Each reads the whole store and etcd's whole database, and that takes at most 1/N

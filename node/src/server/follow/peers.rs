@@ -10,22 +10,15 @@ use hyper::Request;
 use kuorum_config::Url;
 use kuorum_lifecycle::advice;
 use kuorum_lifecycle::peers::http::{new_runtime, send_request, within};
+use kuorum_member::follower::UnreachablePeer;
 use kuorum_net::tls::TlsCredentials;
 use kuorum_state::cluster::{Member, MemberId};
-use serde::Serialize;
 
 use super::clients::Release;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The transport's timeout of a dial.
 const TIMEOUT: Duration = Duration::from_secs(2);
-
-#[derive(Serialize)]
-pub(super) struct UnreachablePeer {
-    pub(super) id: String,
-    pub(super) name: String,
-    pub(super) error: String,
-}
 
 pub(super) struct Round {
     pub(super) unreachable: Vec<UnreachablePeer>,

@@ -18,6 +18,7 @@ use kuorum_lifecycle::open::DataDir;
 use kuorum_lifecycle::recovery;
 use kuorum_lifecycle::restore;
 use kuorum_member::flags::ttl_seconds_min;
+use kuorum_member::follower::Position;
 use kuorum_snapshot::{LiveDatabase, LiveState, is_unsupported};
 use kuorum_state::apply::{Applier, EntryOrigin};
 use kuorum_state::cluster::{MemberIdentity, Members};
@@ -27,7 +28,6 @@ use kuorum_wal::{
 };
 
 use super::BeginAgain;
-use super::status::Position;
 
 /// The memory for applied entries. The member that has switched first needs them, and would otherwise need a whole Raft
 /// snapshot before writes go on. The Raft driver compacts a log of 128 MiB at once.

@@ -1,18 +1,24 @@
-//! Reports to the operator how following goes: in the log, in a file, and to systemd. A follower has no port to answer
-//! on.
+//! Reports to the operator how following goes: in the log, in a file, to systemd, and to `kuorum status` on this
+//! machine. A follower has no port to answer on.
 
 use std::fs;
+use std::io::{self, Write as _};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kuorum_base::clock::{Stopwatch, date, unix_ms};
 use kuorum_base::{info, warn};
+use kuorum_config::{Config, FollowMode, Url};
+use kuorum_member::flags::url_texts;
+use kuorum_member::follower::{
+    self, ClientWarning, Followed, FollowerStatus, Hashes, Position, State, UnreachablePeer,
+};
+use kuorum_state::cluster::MemberIdentity;
 use kuorum_store::mvcc::revision::Revision;
-use serde::Serialize;
 
 use super::BeginAgain;
-use super::clients::ClientWarning;
-use super::peers::UnreachablePeer;
 use crate::server::signals::notify_systemd;
 
 const FILE: &str = "status.json";
@@ -22,24 +28,8 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a copy that has caught up may lag, and still count as ready.
 const READY_LAG_MAX: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum State {
-    Copying,
-    CatchingUp,
-    Ready,
-    /// etcd has stopped, and another process has one of its ports.
-    Blocked,
-}
-
-/// The result of the last comparison with etcd's hash.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Hashes {
-    Unchecked,
-    Agree,
-    Differ,
-    Unavailable,
-}
+/// The most connections that are answered between two steps of following, so that no local user can stall it.
+const ANSWERS_MAX: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(super) struct HashComparison {
@@ -51,31 +41,12 @@ impl HashComparison {
     const UNCHECKED: Self = Self { hashes: Hashes::Unchecked, revision: Revision(0) };
 }
 
-#[derive(Clone, Copy, Default, Serialize)]
-pub(super) struct Position {
-    pub(super) applied_index: u64,
-    pub(super) revision: i64,
-    /// The entries that etcd's database has, and the copy lacks.
-    pub(super) lag_entries: u64,
-}
-
-/// The content of the file.
-#[derive(Serialize)]
-struct StatusFile<'a> {
-    state: &'static str,
-    #[serde(flatten)]
-    position: Position,
-    hashes: &'static str,
-    hash_revision: i64,
-    restarts: u64,
-    restart_reason: &'a str,
-    unreachable_peers: &'a [UnreachablePeer],
-    client_warnings: &'a [ClientWarning],
-    updated: String,
-}
-
 pub(super) struct StatusReport {
     dir: PathBuf,
+    /// `None` if the system has refused the socket.
+    listener: Option<UnixListener>,
+    followed: Followed,
+    is_follow_only: bool,
     state: State,
     position: Position,
     /// The time since the copy last had no lag.
@@ -100,32 +71,24 @@ struct Published {
     since_logged: Stopwatch,
 }
 
-impl State {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Copying => "copying",
-            Self::CatchingUp => "catching-up",
-            Self::Ready => "ready",
-            Self::Blocked => "blocked",
-        }
-    }
-}
-
-impl Hashes {
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Unchecked => "unchecked",
-            Self::Agree => "agree",
-            Self::Differ => "differ",
-            Self::Unavailable => "unavailable",
-        }
-    }
-}
-
 impl StatusReport {
-    pub(super) fn new(dir: &Path) -> Self {
+    pub(super) fn new(config: &Config, dir: &Path) -> Self {
+        let mut urls = [&config.cluster.advertise_client_urls[..], &config.listen.client].concat();
+        urls.dedup();
+        let listener = listen(&urls).inspect_err(|error| {
+            warn!(
+                "`kuorum status` will not show this follower: read its status file instead",
+                error = error.to_string()
+            );
+        });
+        let followed =
+            Followed { name: config.member.name.clone(), client_urls: url_texts(&urls), ..Followed::default() };
+
         Self {
             dir: dir.to_owned(),
+            listener: listener.ok(),
+            followed,
+            is_follow_only: config.member.follow_etcd == Some(FollowMode::FollowOnly),
             state: State::Copying,
             position: Position::default(),
             level: None,
@@ -149,6 +112,11 @@ impl StatusReport {
 
     pub(super) fn hashes(&self) -> Hashes {
         self.comparison.hashes
+    }
+
+    pub(super) fn record_identity(&mut self, identity: MemberIdentity) {
+        self.followed.cluster_id = Some(format!("{:x}", identity.cluster_id.0));
+        self.followed.member_id = Some(format!("{:x}", identity.member_id.0));
     }
 
     pub(super) fn record_position(&mut self, position: Position) {
@@ -202,8 +170,8 @@ impl StatusReport {
         for ClientWarning { code, text } in warnings.iter().filter(|warning| !self.client_warnings.contains(warning)) {
             warn!(
                 "clients may fail after the takeover; read \"Clients of an older etcd\" in the migration guide",
-                code = code,
-                reason = text
+                code = &**code,
+                reason = &**text
             );
         }
         self.client_warnings = warnings;
@@ -220,8 +188,9 @@ impl StatusReport {
         }
     }
 
-    /// Writes and logs the status, if it has changed or is old.
+    /// Answers on the socket. Also writes and logs the status, if it has changed or is old.
     pub(super) fn publish(&mut self) {
+        self.answer_callers();
         let unchanged = self.published.filter(|last| last.state == self.state && last.hashes == self.hashes());
         if unchanged.is_some_and(|last| last.since_written.elapsed() < WRITE_INTERVAL) {
             return;
@@ -231,7 +200,7 @@ impl StatusReport {
         let written = self.write();
         let unreachable = Vec::from_iter(self.unreachable_peers.iter().map(|peer| peer.name.as_str())).join(",");
         let mut remark = if unreachable.is_empty() { String::new() } else { format!(", can't dial {unreachable}") };
-        let client_warnings = Vec::from_iter(self.client_warnings.iter().map(|warning| warning.code)).join(",");
+        let client_warnings = Vec::from_iter(self.client_warnings.iter().map(|warning| &*warning.code)).join(",");
         if !client_warnings.is_empty() {
             remark += &format!(", check the clients for {client_warnings}");
         }
@@ -262,24 +231,48 @@ impl StatusReport {
         }
     }
 
-    fn write(&self) -> std::io::Result<()> {
-        let content = StatusFile {
-            state: self.state.name(),
+    /// Sends the status to those who have connected. It reads nothing from them, and never waits.
+    fn answer_callers(&self) {
+        let Some(listener) = &self.listener else { return };
+        for _ in 0..ANSWERS_MAX {
+            let Ok((mut caller, _)) = listener.accept() else { return };
+            // The caller may have gone. The answer fits into the socket's buffer.
+            caller.set_nonblocking(true).and_then(|()| caller.write_all(self.json()?.as_bytes())).ok();
+        }
+    }
+
+    fn write(&self) -> io::Result<()> {
+        let text = self.json()?;
+        kuorum_base::files::replace(&self.dir.join(FILE), &self.dir.join(TEMPORARY), text.as_bytes(), false).map(drop)
+    }
+
+    fn json(&self) -> io::Result<String> {
+        let content = FollowerStatus {
+            state: self.state,
             position: self.position,
-            hashes: self.hashes().name(),
+            hashes: self.hashes(),
             hash_revision: self.comparison.revision.0,
             restarts: self.restarts,
-            restart_reason: &self.restart_reason,
-            unreachable_peers: &self.unreachable_peers,
-            client_warnings: &self.client_warnings,
+            restart_reason: self.restart_reason.clone(),
+            unreachable_peers: self.unreachable_peers.clone(),
+            client_warnings: self.client_warnings.clone(),
             updated: date::exact(unix_ms()),
+            followed: self.followed.clone(),
+            is_follow_only: self.is_follow_only,
         };
-        let text = serde_json::to_string_pretty(&content)? + "\n";
-        kuorum_base::files::replace(&self.dir.join(FILE), &self.dir.join(TEMPORARY), text.as_bytes(), false).map(drop)
+        Ok(serde_json::to_string_pretty(&content)? + "\n")
     }
 
     /// Removes the file. Best effort: the next start removes the directory.
     pub(super) fn remove(&self) {
         fs::remove_file(self.dir.join(FILE)).ok();
     }
+}
+
+/// Opens the socket on which `kuorum status` asks for the follower of the etcd with these client URLs.
+fn listen(client_urls: &[Url]) -> io::Result<UnixListener> {
+    let name = follower::socket_name(&client_urls.iter().map(Url::port).collect(), rand::random());
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
+    listener.set_nonblocking(true)?;
+    Ok(listener)
 }

@@ -9,6 +9,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::kv;
 use kuorum_tests::member::Member;
+use kuorum_tests::plugin_command::{Printed, run_with};
 use kuorum_tests::subject::Subject;
 use serde::Deserialize;
 
@@ -100,6 +101,13 @@ impl Site {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Runs `kuorum status` against one etcd member. It blocks, so it gets a thread of its own.
+    pub(super) async fn status(&self, number: usize, format: &'static str) -> Printed {
+        let endpoint = self.etcd.members[number].endpoint();
+        let status = move || run_with(&[], &["status", "--endpoints", &endpoint, "--output", format]);
+        tokio::task::spawn_blocking(status).await.unwrap()
     }
 
     /// Waits until a follower has rewritten its status, so that it has had time to look at etcd's files.

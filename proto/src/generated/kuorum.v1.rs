@@ -2163,6 +2163,8 @@ pub struct PluginTrialPlan {
     pub before: ::core::option::Option<PolicyForecast>,
     #[prost(message, optional, tag = "7")]
     pub after: ::core::option::Option<PolicyForecast>,
+    #[prost(bool, tag = "8")]
+    pub keeps_as_much: bool,
 }
 impl ::prost::Name for PluginTrialPlan {
     const NAME: &'static str = "PluginTrialPlan";
@@ -5456,6 +5458,8 @@ pub struct MemberReport {
     /// The errors of the TLS files and of the credentials file whose earlier content it still uses. Each names its file.
     #[prost(string, repeated, tag = "50")]
     pub reload_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "70")]
+    pub is_clock_distrusted: bool,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -5640,6 +5644,12 @@ pub struct BackupReport {
     /// As in BackupListResponse.
     #[prost(message, optional, tag = "27")]
     pub mass_deletion: ::core::option::Option<MassDeletion>,
+    #[prost(uint64, optional, tag = "28")]
+    pub listing_age_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "29")]
+    pub loss_age_ms: ::core::option::Option<u64>,
+    #[prost(string, repeated, tag = "30")]
+    pub target_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for BackupReport {
     const NAME: &'static str = "BackupReport";

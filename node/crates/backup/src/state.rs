@@ -509,6 +509,11 @@ impl BackupState {
         self.content.found.as_deref().is_some_and(|found| full > found)
     }
 
+    /// Returns the id of the newest backup in this member's first listing.
+    pub(crate) fn first_found(&self) -> Option<&str> {
+        self.content.found.as_deref()
+    }
+
     /// Records the newest backup of this member's first listing. Later calls do nothing.
     pub(crate) fn record_first_listing(&mut self, newest: Option<&str>) -> io::Result<()> {
         if self.content.found.is_some() {

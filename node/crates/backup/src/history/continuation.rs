@@ -65,6 +65,8 @@ pub(crate) struct RecordedState<'a> {
     pub(crate) is_forced: bool,
     /// The id and the last Raft index of the last backup that the member took.
     pub(crate) last_taken: Option<(&'a str, u64)>,
+    /// The id of the newest backup in the member's first listing.
+    pub(crate) first_found: Option<&'a str>,
     /// Returns true for a branch that the member has left.
     pub(crate) has_left: &'a dyn Fn(u64) -> bool,
     /// Returns true for the id of a full backup that is known to come from the member's Raft log.
@@ -214,7 +216,9 @@ impl Evidence<'_> {
         let is_alone = self.members.len() == 1;
         let is_of_copy = is_alone && origin.is_none_or(|origin| origin.members == self.directories);
         let may_be_of_dropped_member = self.state.is_forced && self.history.is_none();
-        let is_suspect = may_be_of_dropped_member || (is_of_copy && self.state.branch.is_some());
+        // A member that has lost its records finds its own backups in its first listing, and has taken none since.
+        let predates_records = self.state.last_taken.is_none() && self.state.first_found >= Some(backup.id.as_str());
+        let is_suspect = may_be_of_dropped_member || (is_of_copy && self.state.branch.is_some() && !predates_records);
         let is_after_last_taken = self.state.last_taken.is_none_or(|(_, index)| backup.index > index);
         if is_suspect && is_after_last_taken { Relation::Foreign } else { Relation::Unknown }
     }

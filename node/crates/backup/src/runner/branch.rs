@@ -65,6 +65,7 @@ impl BackupRunner {
                 branch: self.state.branch(),
                 is_forced: self.state.is_forced(),
                 last_taken: self.state.last_taken().map(|backup| (backup.id.as_str(), backup.raft_index)),
+                first_found: self.state.first_found(),
                 has_left: &|branch| self.state.has_left(branch),
                 shares_log_with: &|full| self.state.shares_log_with(full),
             },

@@ -9,7 +9,7 @@ mod identity;
 mod sas;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use kuorum_base::clock;
 use serde::Deserialize;
@@ -47,6 +47,9 @@ pub(crate) struct AzureConfig {
     of_environment: Option<EnvironmentLogin>,
     sas: Option<String>,
     sas_file: Option<PathBuf>,
+    /// The token of `sas_file`, once a plugin has needed it.
+    #[serde(skip)]
+    sas_of_file: OnceLock<Arc<SasSource>>,
     from: Option<String>,
     /// Overrides `AZURE_CLIENT_ID`.
     client_id: Option<String>,
@@ -75,7 +78,7 @@ enum IdentityKind {
 
 /// Adds the current credentials to requests.
 pub(crate) enum AzureLogin {
-    Sas(SasSource),
+    Sas(Arc<SasSource>),
     AccountKey(Arc<AccountKey>),
     Identity(Box<Identity>),
 }
@@ -154,11 +157,18 @@ impl AzureConfig {
         };
         Ok(match (&self.sas, &self.sas_file) {
             (Some(sas), _) => AzureLogin::Sas(SasSource::inline(SasToken::parse(sas, "azure.sas")?)),
-            (None, Some(path)) => AzureLogin::Sas(SasSource::file(path.clone())),
+            (None, Some(path)) => {
+                AzureLogin::Sas(Arc::clone(self.sas_of_file.get_or_init(|| Arc::new(SasSource::file(path.clone())))))
+            }
             (None, None) => {
                 AzureLogin::Identity(Box::new(Identity::new(kind.ok_or_else(no_single_source)?, self, entry, env)?))
             }
         })
+    }
+
+    /// Reads `sas_file` again. Returns why its present content is not in use, if an earlier token is.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.sas_of_file.get()?.refusal()
     }
 
     fn identity_kind(&self) -> Result<Option<IdentityKind>, ConfigError> {

@@ -183,9 +183,13 @@ impl CredentialsFile {
         entry.ok_or_else(|| ConfigError::Invalid(format!("{} has no entry {name:?}", self.0.path.display())))
     }
 
-    /// Reloads the file if it has changed. Returns why its present content is not in use.
+    /// Reloads the file if it has changed. Returns why its present content is not in use, or else that of a token file
+    /// which it names.
     pub(crate) fn refusal(&self) -> Option<String> {
-        self.reload().refusal.clone()
+        let loaded = self.reload();
+        let (refusal, entries) = (loaded.refusal.clone(), loaded.entries.clone());
+        drop(loaded);
+        refusal.or_else(|| entries.values().find_map(|entry| entry.azure.as_ref()?.refusal()))
     }
 
     fn reload(&self) -> MutexGuard<'_, LoadedFile> {
@@ -424,6 +428,25 @@ mod tests {
     fn write(path: &Path, text: &str, mode: u32) {
         fs::write(path, text).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    #[test]
+    fn a_sas_file_that_has_become_invalid_is_reported_until_it_is_corrected() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, token] = ["credentials.toml", "sas"].map(|name| dir.path().join(name));
+        write(&path, &format!("[a]\nserver = 'https://a.example'\nazure.sas_file = {token:?}\n"), 0o600);
+        let file = CredentialsFile::open(&path).unwrap();
+        let entry = file.get("a").unwrap();
+        entry.azure.as_ref().unwrap().login(&entry, &|_| None).unwrap();
+
+        let refusal_of = |text: &str| {
+            write(&token, text, 0o600);
+            file.refusal()
+        };
+        assert_eq!(refusal_of("sv=1&sig=s3cret"), None);
+        let refusal = refusal_of("sig=s3cret").unwrap();
+        assert!(refusal.contains("sas is not a SAS token") && !refusal.contains("s3cret"), "{refusal}");
+        assert_eq!(refusal_of("sv=1&sig=second"), None);
     }
 
     #[test]

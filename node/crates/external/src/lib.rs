@@ -107,7 +107,8 @@ impl ExternalConfig {
         self.credentials.is_some()
     }
 
-    /// Reloads the credentials file if it has changed. Returns why its present content is not in use.
+    /// Reloads the credentials file if it has changed. Returns why its present content is not in use, or else that
+    /// of a token file which it names.
     pub fn credentials_refusal(&self) -> Option<String> {
         self.credentials.as_ref()?.refusal()
     }

@@ -41,8 +41,8 @@ struct TokenInUse {
     token: Arc<SasToken>,
     /// The earliest time of the next warning about its expiry. A token that is rotated daily never gets one.
     warning_ms: u64,
-    /// Whether the log has said that the file is no longer valid.
-    is_stale: bool,
+    /// Why the file is no longer valid. It is logged once.
+    refusal: Option<String>,
 }
 
 impl SasToken {
@@ -129,8 +129,8 @@ fn time_ms(text: &str) -> Option<u64> {
 }
 
 impl SasSource {
-    pub(super) fn inline(token: SasToken) -> Self {
-        Self { file: None, current: Mutex::new(Some(TokenInUse::new(token, clock::unix_ms()))) }
+    pub(super) fn inline(token: SasToken) -> Arc<Self> {
+        Arc::new(Self { file: None, current: Mutex::new(Some(TokenInUse::new(token, clock::unix_ms()))) })
     }
 
     pub(super) fn file(path: PathBuf) -> Self {
@@ -143,11 +143,11 @@ impl SasSource {
         let read = |path: &PathBuf| SasToken::parse(&read_token(path)?, &path.display().to_string());
         match (self.file.as_ref().map(read), current.as_mut()) {
             (None, _) => {}
-            (Some(Ok(token)), Some(known)) if *known.token == token => known.is_stale = false,
+            (Some(Ok(token)), Some(known)) if *known.token == token => known.refusal = None,
             (Some(Ok(token)), _) => *current = Some(TokenInUse::new(token, now_ms)),
             (Some(Err(error)), None) => return Err(error),
             (Some(Err(error)), Some(known)) => {
-                if !std::mem::replace(&mut known.is_stale, true) {
+                if known.refusal.replace(error.to_string()).is_none() {
                     warn!("a SAS token is not reloaded; the previous one stays in use", error = error.to_string());
                 }
             }
@@ -159,11 +159,17 @@ impl SasSource {
         }
         Ok(Arc::clone(&current.token))
     }
+
+    /// Reads the file again. Returns why its present content is not in use, if an earlier token is.
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.current().ok()?;
+        self.current.lock().as_ref()?.refusal.clone()
+    }
 }
 
 impl TokenInUse {
     fn new(token: SasToken, now_ms: u64) -> Self {
-        Self { token: Arc::new(token), warning_ms: now_ms + DAY_MS, is_stale: false }
+        Self { token: Arc::new(token), warning_ms: now_ms + DAY_MS, refusal: None }
     }
 
     /// Returns the expiry, once a day in the week before it.

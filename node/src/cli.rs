@@ -123,9 +123,11 @@ fn run_command(
     arguments: impl Iterator<Item = OsString>,
     environment: impl Iterator<Item = (String, String)>,
 ) -> ExitCode {
-    let (path, parsed) = parse(name, arguments.collect());
-    progress::show(Some(LineOutput::Stderr));
-    let outcome = parsed.and_then(|cli| execute(cli, environment));
+    let (path, outcome) = output::with_one_warning(|| {
+        let (path, parsed) = parse(name, arguments.collect());
+        progress::show(Some(LineOutput::Stderr));
+        (path, parsed.and_then(|cli| execute(cli, environment)))
+    });
     let error = match outcome.and_then(|code| output::check_written().context(UNWRITABLE).map(|()| code)) {
         Ok(code) => return code,
         Err(error) => error,

@@ -103,7 +103,9 @@ fn set(ChangeFlags { consent, cluster }: &ChangeFlags, output: OutputFormat, byt
             let shown = member.call(async |client| client.show_quota(QuotaShowRequest::default()).await).await;
             // The quota is set, so a failure of this read must not fail the command.
             if shown.is_ok_and(|shown| !shown.full_members.is_empty()) {
-                output::say("warning: the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`");
+                output::warn(&[
+                    "the alarm NOSPACE is still raised, so puts are refused; see `kuorum status`".to_owned()
+                ]);
             }
         }
         Ok(response)

@@ -70,7 +70,8 @@ impl TlsFlags {
 pub fn endpoints(flag: Option<&str>) -> String {
     let named = flag.map(str::to_owned).or_else(|| variable("KUORUM_ENDPOINTS"));
     if named.is_none() && variable("ETCDCTL_ENDPOINTS").is_some_and(|value| !value.ends_with("127.0.0.1:2379")) {
-        output::say("warning: kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS");
+        let ignored = "kuorum ignores ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379; set KUORUM_ENDPOINTS";
+        output::warn(&[ignored.to_owned()]);
     }
     named.unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned())
 }

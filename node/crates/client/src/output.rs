@@ -1,5 +1,7 @@
 //! The output of the commands: lines, tables and JSON.
 
+mod warnings;
+
 use std::io::{self, Write as _};
 
 use bytes::Bytes;
@@ -9,6 +11,8 @@ use kuorum_base::logging::escaped;
 use kuorum_proto::kuorum::v1::{PluginMode, PluginStanding};
 use parking_lot::Mutex;
 use serde_json::Value;
+
+pub use self::warnings::{warn, warn_later, with_one_warning};
 
 /// Spaces between columns.
 const GAP: usize = 2;
@@ -27,12 +31,6 @@ pub fn sanitize(text: &str) -> String {
 /// Writes untrusted text to standard error, as one line.
 pub fn say(text: &str) {
     super::say(&sanitize(text));
-}
-
-pub fn warn(warnings: &[String]) {
-    for warning in warnings {
-        say(&format!("warning: {warning}"));
-    }
 }
 
 /// Writes a line for people.

@@ -77,8 +77,8 @@ pub fn warn_of_wildcard(origin: &str, prefix: &[u8]) {
     if prefix.contains(&b'*') {
         let text = String::from_utf8_lossy(prefix);
         let meant = text.split('*').next().unwrap_or_default();
-        output::say(&format!(
-            "warning: {origin}: * is not a wildcard in {text:?}; to match all such keys, use the prefix {meant:?}"
+        output::warn_later(format!(
+            "{origin}: * is not a wildcard in {text:?}; to match all such keys, use the prefix {meant:?}"
         ));
     }
 }

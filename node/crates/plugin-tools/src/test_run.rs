@@ -443,9 +443,7 @@ fn report(
         })),
         OutputFormat::Table => {
             show(manifest, large_backup.as_ref(), results, passed);
-            for warning in &warnings {
-                output::say(&format!("kuorum plugin test: WARNING: {warning}"));
-            }
+            output::warn(&warnings);
             for problem in &problems {
                 output::say(&format!("kuorum plugin test: {problem}"));
             }

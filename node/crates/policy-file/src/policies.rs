@@ -257,7 +257,7 @@ pub fn check_locally<'a>(
         match host.prepare(wanted)? {
             Ok(_) => {}
             Err(error) if error.is_transient() && !matches!(error, PrepareError::Grant(_)) => {
-                output::say(&format!("warning: {place}: only the members can check its configuration: {error}"));
+                output::warn_later(format!("{place}: only the members can check its configuration: {error}"));
             }
             Err(error) => bail!("{place}: {error}"),
         }

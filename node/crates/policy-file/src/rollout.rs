@@ -34,7 +34,7 @@ const CHANGED_AFTER_STEPS: &str = "somebody changed the policies meanwhile: your
 /// How often a command looks for the decision of a quota plugin. The leader calls one within a second.
 const LIMITS_POLL: Duration = Duration::from_millis(100);
 
-const ALARM_RAISED: &str = "warning: the alarm NOSPACE is raised, so writes are refused; once there is space again, \
+const ALARM_RAISED: &str = "the alarm NOSPACE is raised, so writes are refused; once there is space again, \
     run `etcdctl alarm disarm`";
 
 /// The longest time that a member lets `load` wait.
@@ -76,9 +76,9 @@ impl RolloutFlags {
         match self.expected_epoch.filter(|expected| *expected != state.epoch) {
             Some(expected) => bail!(PluginChangeError::EpochMoved { expected, epoch: state.epoch }),
             None if state.is_full => {
-                output::say(ALARM_RAISED);
+                output::warn_later(ALARM_RAISED.to_owned());
                 if let Err(too_low) = state.level().require(Feature::CorrectionsWhenFull) {
-                    output::say(&format!("warning: {too_low}"));
+                    output::warn_later(too_low.to_string());
                 }
                 Ok(state)
             }

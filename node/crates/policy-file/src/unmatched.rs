@@ -14,7 +14,7 @@ const PLAIN_DELETES: &str = "`etcdctl del` and deletes by Kubernetes";
 /// The variables of CEL rules that only puts have.
 const PUT_VARIABLES: [&str; 5] = ["value", "value_text", "value_bytes", "lease", "object"];
 
-/// Prints a line for each such rule of a component. `config` is JSON, or empty.
+/// Adds each such rule of a component to the warning of the command. `config` is JSON, or empty.
 pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
     let counts_deletes = PluginScope::of(component).is_ok_and(|scope| scope.counts_deletes());
     let mut warnings = manifest_warnings(manifest, counts_deletes);
@@ -23,10 +23,10 @@ pub fn warn(component: &[u8], manifest: &Manifest, config: &str) {
         add_config_warnings(manifest, "", &serde_json::from_str(config).unwrap_or_default(), &mut warnings);
     }
     for warning in warnings.iter().take(WARNINGS_MAX) {
-        output::say(&format!("warning: {warning}"));
+        output::warn_later(warning.clone());
     }
     if warnings.len() > WARNINGS_MAX {
-        output::say(&format!("warning: {} more rules are never asked", warnings.len() - WARNINGS_MAX));
+        output::warn_later(format!("{} more rules are never asked", warnings.len() - WARNINGS_MAX));
     }
 }
 

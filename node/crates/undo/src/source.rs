@@ -60,7 +60,7 @@ impl Warnings {
     pub(super) fn add(&self, warning: String) {
         let mut all = self.0.lock();
         if !all.contains(&warning) {
-            output::warn(std::slice::from_ref(&warning));
+            output::warn_later(warning.clone());
             all.push(warning);
         }
     }

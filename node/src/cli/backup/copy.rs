@@ -222,7 +222,7 @@ impl Worker {
             let report = copier.run(&|call| self.announce(call));
             *self.call.lock() = None;
             if is_first || failures > 0 || has_news(&report) {
-                show(&report, self.arguments.output.format);
+                output::with_one_warning(|| show(&report, self.arguments.output.format));
             }
             is_first = false;
 

@@ -139,13 +139,13 @@ impl Replacement {
         let typed = self.typed.clone();
         let members = labels(view.members.iter());
         match (self.plan.next(view)?, self.plan.old.is_some()) {
-            (Step::Done(new), _) if new.name == typed => self.say(&format!(
-                "warning: {} already runs at the peer URL in --with, so it is assumed to be the new member. To replace \
+            (Step::Done(new), _) if new.name == typed => self.warn(format!(
+                "{} already runs at the peer URL in --with, so it is assumed to be the new member. To replace \
                  it, stop it first",
                 label(new)
             )),
-            (_, false) => self.say(&format!(
-                "warning: '{typed}' is not a member, so it is assumed to be removed already. Check for a typo: the \
+            (_, false) => self.warn(format!(
+                "'{typed}' is not a member, so it is assumed to be removed already. Check for a typo: the \
                  members are {members}"
             )),
             (Step::Remove(_), true) if self.plan.new_id.is_some() => {
@@ -303,12 +303,13 @@ impl Replacement {
     /// Prints the result, after warnings about an even number of voters, silent voters and active alarms.
     async fn finish(&mut self, new: &Member, view: &View) {
         if view.has_even_voters() {
-            self.say(
-                "warning: the number of voters is even. An odd number with one voter fewer tolerates as many failures",
+            self.warn(
+                "the number of voters is even. An odd number with one voter fewer tolerates as many failures"
+                    .to_owned(),
             );
         }
         if view.silent_voters().next().is_some() {
-            self.say(&format!("warning: no response from {}", labels(view.silent_voters())));
+            self.warn(format!("no response from {}", labels(view.silent_voters())));
         }
         let list = self
             .cluster
@@ -318,9 +319,7 @@ impl Replacement {
         for alarm in list.await.map(|listed| listed.alarms).unwrap_or_default() {
             let kind = alarm.alarm().as_str_name();
             let id = alarm.member_id;
-            self.say(&format!(
-                "warning: the {kind} alarm of member {id:x} is active; `etcdctl alarm disarm` clears it"
-            ));
+            self.warn(format!("the {kind} alarm of member {id:x} is active; `etcdctl alarm disarm` clears it"));
         }
         let shown = |member: &Member| {
             let id = format!("{:x}", member.id);
@@ -359,5 +358,10 @@ impl Replacement {
     fn say(&mut self, text: &str) {
         self.progress.clear();
         output::say(text);
+    }
+
+    fn warn(&mut self, fact: String) {
+        self.progress.clear();
+        output::warn(&[fact]);
     }
 }

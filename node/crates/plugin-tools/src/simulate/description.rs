@@ -117,7 +117,7 @@ impl LoadDescription {
         }
         let text = files::text::decode(&bytes).with_context(|| format!("load {shown}"))?;
         if text.trim().is_empty() {
-            kuorum_client::output::say(&format!("warning: {shown} is empty, so it does not change the load"));
+            kuorum_client::output::warn_later(format!("{shown} is empty, so it does not change the load"));
         }
         Self::parse(&text).map_err(|problem| anyhow!("{shown}: {problem}"))
     }

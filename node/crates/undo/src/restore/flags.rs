@@ -255,12 +255,12 @@ impl RestoreArgs {
 
         if prefix.ends_with(b"/") && !to_prefix.ends_with(b"/") {
             let warning = "--prefix ends with a slash, and --to-prefix does not, so the new keys lose that slash";
-            output::warn(&[warning.to_owned()]);
+            output::warn_later(warning.to_owned());
         }
         let is_below_destination = prefix.starts_with(to_prefix) && prefix != to_prefix;
         if self.delete_new && is_below_destination {
             let warning = "--prefix is below --to-prefix, so --delete-new deletes the keys under --prefix too";
-            output::warn(&[warning.to_owned()]);
+            output::warn_later(warning.to_owned());
         }
         Ok(Subject::Keys { from, to: Selection::prefix(to_prefix.clone()) })
     }

@@ -37,7 +37,7 @@ export function Backups({ params, identity }) {
     const elsewhere = visible(others.filter((member) => member.report?.backups?.last).map((member) => member.name).join(', '));
     if (data.backups) return html`<${RestorePoints} listing=${data} backups=${data.backups} params=${params} />`;
     return html`<section class="card"><${Empty}>
-      ${data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-to</code>.`}
+      ${data.loss ? 'The target has none of its backups.' : data.target ? 'There is no backup yet.' : html`${visible(identity.member)} takes no backups. Start the members with <code>--backup-to</code>.`}
       ${elsewhere && ` These members know of backups, and their consoles list them: ${elsewhere}.`}
     <//></section>`;
   };

@@ -18,7 +18,7 @@ use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::Printed;
 use kuorum_tests::login::{self, make_all};
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::metrics;
+use kuorum_tests::plugin_command::{metrics, run_with};
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, files, kv};
@@ -361,6 +361,53 @@ async fn a_target_that_has_lost_its_backups_is_reported_until_they_are_back() {
     is_lost(&member, true).await;
     now(&member, &["--accept-loss"]);
     is_lost(&member, false).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn backups_are_not_shown_as_verified_while_they_are_gone() {
+    let target = Target::new();
+    let member = Member::started(&Subject::kuorum(), &[&target.flag]).await;
+    now(&member, &[]);
+    put(&member, "value").await;
+    now(&member, &[]);
+    // What `backup list`, the metrics and `status` claim. The list comes first, since it has the target listed.
+    let claims = || {
+        let is_listed = list(&member)["backups"].as_array().unwrap().iter().any(|backup| backup["verified"] == true);
+        let has_gauge = !has_metric(&member, r#"kuorum_backup_revision{state="verified"} 0"#);
+        let status = run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).out;
+        let status: Value = serde_json::from_str(&status).unwrap();
+        let [has_backup, is_read] = ["last_verified_backup", "backups_last_read_ms"].map(|key| !status[key].is_null());
+        [is_listed, has_gauge, has_backup, is_read, status["unsaved_age_ms"] == 0]
+    };
+    eventually!(every = POLL, claims() == [true; 5], "{:?}", claims());
+    let ids = || Vec::from_iter(list(&member)["backups"].as_array().unwrap().iter().map(|backup| backup["id"].clone()));
+    let before = ids();
+
+    let away = target.home.path().join("away");
+    std::fs::rename(&target.dir, &away).unwrap();
+    eventually!(every = POLL, claims() == [false; 5], "{:?}", claims());
+    std::fs::rename(&away, &target.dir).unwrap();
+    eventually!(every = POLL, claims() == [true; 5], "{:?}", claims());
+    assert_eq!((ids(), &list(&member)["targetLost"]), (before, &json!(false)));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_has_lost_its_backup_state_knows_its_backups() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    put(&member, "value").await;
+    now(&member, &[]);
+    member.stop();
+    std::fs::remove_dir_all(member.data_dir().join("member/backup")).unwrap();
+    member.restart().await;
+    // Only the listings after the first can take the backups for those of a copy.
+    for _ in 0..2 {
+        now(&member, &[]);
+    }
+    let status = run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]);
+    assert!(status.code == 0 && !status.out.contains("backup-ahead"), "{status:?}");
 }
 
 #[tokio::test]

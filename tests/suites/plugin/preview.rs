@@ -136,10 +136,12 @@ async fn a_target_replaces_another_only_after_a_test_backup() {
     assert!(refused.refusal().contains("it can't store a test backup"), "{refused:?}");
     backup(&["now", "--endpoints", &member.endpoint(), "--output=json"]).json();
 
-    let tried = ask(member, &["load", "builtin:backup-dir", "--files=backups=new", "--dry-run"]).json();
+    let printed = ask(member, &["load", "builtin:backup-dir", "--files=backups=new", "--dry-run"]);
+    let tried = printed.json();
     assert_eq!(tried["first_plans"][0]["kind"], json!("backup-target"));
     let [replaces, no_tail]: [String; 2] = serde_json::from_value(tried["warnings"].clone()).unwrap();
     assert!(replaces.contains("replaces --backup-to") && no_tail.contains("--backup-tail-interval"), "{tried}");
+    assert!(printed.err.contains(&format!("warning: {replaces}\n  also: {no_tail}\n")), "{printed:?}");
     assert_eq!(std::fs::read_dir(new.path()).unwrap().count(), 0);
 }
 

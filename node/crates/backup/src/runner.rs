@@ -226,6 +226,7 @@ impl BackupRunner {
         self.record_matching_recipients()?;
         self.update_catalog(Consent::default())?;
         self.publish_tail();
+        self.deps.handle.set_listed();
         self.follow_target(chosen)?;
         self.check_gaps(&mut *chosen.target)?;
         self.share_findings(&mut *chosen.target);

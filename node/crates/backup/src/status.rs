@@ -17,7 +17,7 @@ use crate::gap::BackupGap;
 use crate::health::BackupHealth;
 use crate::state::LaterWrites;
 use crate::survey::OwnBackups;
-use crate::tail_handle::TailHandle;
+use crate::tail_handle::{TailHandle, Unusable};
 use crate::work::Work;
 use crate::writer::BackupError;
 
@@ -176,6 +176,16 @@ pub struct BackupStatus {
     pub lineage: Arc<[ListedCluster]>,
     /// When a listing last showed new writes of members that this member can't reach, or has dropped.
     pub(crate) other_side_grown_at_ms: Option<u64>,
+    /// The time since the last listing. `None` before the first.
+    pub listing_age_ms: Option<u64>,
+    /// The time since this member found the `loss`.
+    pub loss_age_ms: Option<u64>,
+    /// When the target was last listed, and when the loss was found.
+    listed_ms: Option<u64>,
+    loss_found_ms: Option<u64>,
+    /// True from when the backup directory is found missing until it is listed again. The last listing is kept, so that
+    /// nothing is forgotten, but it is not shown.
+    is_target_gone: bool,
     /// True if the last step failed.
     pub(crate) has_failed: bool,
     /// When the backup thread began its current step. The thread may hang on a disk, so other threads must detect that.
@@ -192,6 +202,44 @@ impl BackupStatus {
 
         let hours = step_ms / 3_600_000;
         Some(format!("a backup or its verification has been running for {hours} hours"))
+    }
+
+    /// Returns the status as operators see it at a monotonic time.
+    fn shown(&self, now_ms: u64) -> Self {
+        let age_ms = |at_ms: Option<u64>| at_ms.map(|at_ms| now_ms.saturating_sub(at_ms));
+        let shown = Self {
+            problem: self.problem(now_ms),
+            listing_age_ms: age_ms(self.listed_ms),
+            loss_age_ms: age_ms(self.loss_found_ms),
+            ..self.clone()
+        };
+        if !self.is_target_gone {
+            return shown;
+        }
+        Self {
+            backups: Vec::new(),
+            last_verified: None,
+            read_ms: None,
+            tail: None,
+            gaps: Vec::new(),
+            corrupt: Vec::new(),
+            lineage: Arc::default(),
+            ..shown
+        }
+    }
+
+    /// Sets the gauges of the newest backup and of the newest verified one. They are 0 if there is none.
+    fn publish_metrics(&self) {
+        let metrics = metrics::get().backups();
+        let present = || self.backups.iter().filter(|_| !self.is_target_gone);
+        let last = present().max_by_key(|backup| backup.order());
+        let last_verified = present().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
+        for (gauges, backup) in [(&metrics.last, last), (&metrics.last_verified, last_verified)] {
+            match backup {
+                Some(backup) => gauges.set(backup.taken_ms, backup.revision, backup.bytes),
+                None => gauges.set(0, 0, 0),
+            }
+        }
     }
 }
 
@@ -247,10 +295,9 @@ impl BackupHandle {
         self.requests.try_send(request).map_err(TrySendError::into_inner)
     }
 
-    /// Returns a copy of the status, with the problem as of now.
+    /// Returns a copy of the status as of now. It has no backups while their directory is gone.
     pub fn status(&self) -> BackupStatus {
-        let status = self.status.lock();
-        BackupStatus { problem: status.problem(self.clock.now_ms()), ..status.clone() }
+        self.status.lock().shown(self.clock.now_ms())
     }
 
     /// Returns this member's report for the health of a target plugin: its failure, lost backups and the tail's
@@ -312,19 +359,7 @@ impl BackupHandle {
 
     /// Publishes the listed backups in the metrics, the plugin health and the status.
     pub(crate) fn set_backups(&self, backups: &[ExistingBackup], encrypted: BTreeSet<String>) {
-        let metrics = metrics::get().backups();
         let last = backups.iter().max_by_key(|backup| backup.order());
-        if let Some(last) = last {
-            metrics.last.set(last.taken_ms, last.revision, last.bytes);
-        }
-
-        let last_verified = backups.iter().filter(|backup| backup.is_verified).max_by_key(|backup| backup.order());
-        match last_verified {
-            Some(verified) => metrics.last_verified.set(verified.taken_ms, verified.revision, verified.bytes),
-            // A backup that was verified earlier may have been found corrupt since.
-            None => metrics.last_verified.set(0, 0, 0),
-        }
-
         self.health.lock().record_listed(last.map_or(0, |backup| backup.taken_ms));
 
         let backups = backups.to_vec();
@@ -332,6 +367,25 @@ impl BackupHandle {
         status.backups = backups;
         status.encrypted = Arc::new(encrypted);
         status.has_listed = true;
+        status.publish_metrics();
+    }
+
+    /// Records that all results of a new listing are published.
+    pub(crate) fn set_listed(&self) {
+        let mut status = self.status.lock();
+        status.listed_ms = Some(self.clock.now_ms());
+        if std::mem::take(&mut status.is_target_gone) {
+            status.publish_metrics();
+            self.tail.set_unusable(Unusable::Gone, false);
+        }
+    }
+
+    /// Stops showing the listed backups until the next listing, because their directory is gone.
+    pub(crate) fn set_target_gone(&self) {
+        let mut status = self.status.lock();
+        status.is_target_gone = true;
+        status.publish_metrics();
+        self.tail.set_unusable(Unusable::Gone, true);
     }
 
     pub(crate) fn set_listed_tail(&self, tail: Option<BackupTail>, reach: ListedReach) {
@@ -347,7 +401,9 @@ impl BackupHandle {
     }
 
     pub fn reach(&self) -> ListedReach {
-        self.status.lock().reach
+        let status = self.status.lock();
+        // The backups may be intact on a disk that is not mounted, so the target does not count as empty.
+        if status.is_target_gone { ListedReach::Unknown } else { status.reach }
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut BackupStatus)) {
@@ -360,7 +416,11 @@ impl BackupHandle {
 
     pub(crate) fn set_loss(&self, loss: Option<String>) {
         metrics::get().backups().target_lost.set(u8::from(loss.is_some()));
-        self.status.lock().loss = loss;
+        let mut status = self.status.lock();
+        if status.loss != loss {
+            status.loss_found_ms = loss.is_some().then(|| self.clock.now_ms());
+        }
+        status.loss = loss;
     }
 
     /// Publishes the backups of an earlier history, and returns the previous value.

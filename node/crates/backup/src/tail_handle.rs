@@ -48,6 +48,16 @@ struct TailState {
     loss: Option<Incident>,
     /// The reason why old tail segments can't be removed from the target.
     clutter: Option<String>,
+    /// The times since which the newest backups are known to be gone, and to be corrupt.
+    gone_since_ms: Option<u64>,
+    corrupt_since_ms: Option<u64>,
+}
+
+/// The reason why the listed backups would not restore the newest writes.
+#[derive(Clone, Copy)]
+pub(crate) enum Unusable {
+    Gone,
+    Corrupt,
 }
 
 /// The state of the backups in the target, as far as this member knows it.
@@ -101,6 +111,17 @@ impl TailState {
     /// Returns the age of the oldest write that no backup has. It is 0 only if there is no such write.
     fn age_ms(&self, now_ms: u64) -> u64 {
         self.oldest.map_or(0, |oldest| oldest.age_at(now_ms).max(1))
+    }
+
+    /// Returns the lag that operators see. Backups that are gone or corrupt do not count, so it is at least the time
+    /// since that was found.
+    fn lag_ms(&self, now_ms: u64) -> u64 {
+        let unusable_ms = self.unusable_since_ms().map_or(0, |since_ms| now_ms.saturating_sub(since_ms).max(1));
+        self.age_ms(now_ms).max(unusable_ms)
+    }
+
+    fn unusable_since_ms(&self) -> Option<u64> {
+        self.gone_since_ms.into_iter().chain(self.corrupt_since_ms).min()
     }
 
     /// Returns the age of a write above which the backups count as behind. Returns `None` if no limit is known.
@@ -193,11 +214,31 @@ impl TailHandle {
         let state = self.state.lock();
         let now_ms = self.now_ms();
         TailStatus {
-            age_ms: state.age_ms(now_ms),
-            saved_index: state.saved_index,
+            age_ms: state.lag_ms(now_ms),
+            saved_index: if state.unusable_since_ms().is_some() { 0 } else { state.saved_index },
             age_limit_ms: state.age_limit_ms(),
             trouble: state.trouble(now_ms),
         }
+    }
+
+    /// Returns the age of the oldest write that was not uploaded, whatever has become of the uploads since.
+    pub(crate) fn pending_age_ms(&self) -> u64 {
+        self.state.lock().age_ms(self.now_ms())
+    }
+
+    /// Returns true if the last upload of a tail segment has just failed.
+    pub(crate) fn has_just_failed(&self) -> bool {
+        self.state.lock().failure.as_ref().is_some_and(|failure| self.now_ms() < failure.until_ms)
+    }
+
+    /// Records whether the newest backups are unusable for this reason. That changes the lag, but no upload.
+    pub(crate) fn set_unusable(&self, reason: Unusable, is_unusable: bool) {
+        let mut state = self.state.lock();
+        let since_ms = match reason {
+            Unusable::Gone => &mut state.gone_since_ms,
+            Unusable::Corrupt => &mut state.corrupt_since_ms,
+        };
+        *since_ms = is_unusable.then(|| since_ms.unwrap_or_else(|| self.now_ms()));
     }
 
     /// Records that this member has a target, and how long its schedule may leave a write without a backup.
@@ -223,6 +264,8 @@ impl TailHandle {
         state.failure = None;
         state.loss = None;
         state.clutter = None;
+        state.gone_since_ms = None;
+        state.corrupt_since_ms = None;
         metrics::get().backups().set_unsaved_age(0, None);
     }
 
@@ -269,7 +312,7 @@ impl TailHandle {
         state.collected_index = collected_index;
         state.saved_index = saved_index;
         state.oldest = oldest;
-        metrics::get().backups().set_unsaved_age(state.age_ms(self.now_ms()), state.age_limit_ms());
+        metrics::get().backups().set_unsaved_age(state.lag_ms(self.now_ms()), state.age_limit_ms());
     }
 
     /// Returns the tail segment that this member must upload now, and records that the upload begins. Returns `None` if
@@ -300,5 +343,18 @@ impl TailHandle {
         if outcome != SegmentOutcome::Empty {
             state.failure = failure.map(|text| Incident { text, until_ms: now_ms + FAILURE_MS });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_that_are_gone_or_corrupt_count_for_the_lag_but_cause_no_upload() {
+        let lags = |state: TailState| (state.lag_ms(900), state.age_ms(900));
+        assert_eq!(lags(TailState::default()), (0, 0));
+        assert_eq!(lags(TailState { gone_since_ms: Some(900), ..TailState::default() }), (1, 0));
+        assert_eq!(lags(TailState { corrupt_since_ms: Some(100), ..TailState::default() }), (800, 0));
     }
 }

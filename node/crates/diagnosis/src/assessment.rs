@@ -63,6 +63,7 @@ pub fn assess(mut observation: Observation) -> ClusterStatusResponse {
     let (policies_off, policies): (Vec<_>, Vec<_>) =
         observation.policies.into_iter().partition(|policy| policy.mode() == PluginMode::Off);
     let backup_reports = members.iter().filter_map(backup_targets::report_of);
+    let backup_reports = backup_reports.filter(|report| !backup_targets::predates_loss(&members, report));
     let informed_reports = backup_targets::informed_reports(&members);
     let mut status = ClusterStatusResponse {
         cluster_id: observation.cluster_id.0,

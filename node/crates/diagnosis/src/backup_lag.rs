@@ -9,7 +9,7 @@ use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Note, Warning};
 use kuorum_proto::kuorum::v1::{BackupReport, ClusterStatusResponse, MemberStatus, PolicyStatus, Problem};
 
-use crate::backup_targets::report_of;
+use crate::backup_targets::{informed_reports, report_of};
 use crate::codes::{ProblemCode, on_member, problem};
 use crate::quorum::member_serves_reads;
 use crate::remedies::{Remedies, has_kind};
@@ -25,11 +25,15 @@ pub fn unsaved_age_ms(status: &ClusterStatusResponse) -> Option<u64> {
     let has_current_member =
         backup_reports(status).any(|(member, report)| report.unsaved_age_ms.is_some() && member_serves_reads(member));
 
+    let informed = informed_reports(&status.members);
     let mut candidates_ms = Vec::new();
     let mut indexes_and_ages = Vec::new();
     for (member, report) in backup_reports(status) {
         let Some(age_ms) = report.unsaved_age_ms else { continue };
         if has_current_member && !member_serves_reads(member) {
+            continue;
+        }
+        if !informed.iter().any(|informed| std::ptr::eq(*informed, report)) {
             continue;
         }
         match report.saved_index {

@@ -58,6 +58,7 @@ pub(crate) fn find_for_member(remedies: &Remedies<'_>, member: &MemberStatus, re
         backups.find_refused_deletion(),
         backups.find_unmarked_target(),
         backups.find_held_backups(),
+        backups.find_target_warnings(),
     ];
     findings.into_iter().flatten().collect()
 }
@@ -264,6 +265,17 @@ impl MemberBackups<'_> {
         Some(found.summary("a former backup target is not marked as replaced", &[cause], fix))
     }
 
+    /// Finds that the target's plugin works, but has logged a warning, such as a lock that it can't confirm.
+    fn find_target_warnings(&self) -> Option<Problem> {
+        if self.report.target_warnings.is_empty() {
+            return None;
+        }
+
+        let text = format!("has a warning from its backup target: {}", self.report.target_warnings.join("; "));
+        let advice = "the member's log has the details; this note ends a day after the last warning";
+        Some(problem(Note, ProblemCode::Plugin, text, advice))
+    }
+
     /// Finds backups that stay for a while after a change of the schedule. A mass deletion is a problem of its own.
     fn find_held_backups(&self) -> Option<Problem> {
         let in_mass_deletion = self.report.mass_deletion.as_ref().map_or(0, |mass| mass.backups);
@@ -420,6 +432,10 @@ fn find_missing_or_old_backup(remedies: &Remedies<'_>) -> Option<Problem> {
     let voters_with_target = voters(status).filter(|voter| report_of(voter).is_some());
     let backup_now = remedies.command_at(voters_with_target, Command::Backup(BackupAction::Now));
     let Some(last) = &status.last_backup else {
+        // There have been backups, and `backup-lost` says what to do.
+        if status.members.iter().filter_map(report_of).any(|report| !report.loss.is_empty()) {
+            return None;
+        }
         if is_target_unlisted(status) {
             let text = "no member has listed the backup target yet, so its backups are unknown";
             let advice = "wait a few seconds; if this lasts, check the target";

@@ -257,7 +257,22 @@ pub(crate) fn find_for_leader(remedies: &Remedies<'_>, report: &MemberReport) ->
         problems.extend(find_paused_notices(remedies, policy));
         problems.extend(find_replacement_hold(remedies, report, policy));
     }
+    problems.extend(find_clock_jump(report));
     problems
+}
+
+/// Returns a note if the compaction plugin is paused, because it would take recent history for old.
+fn find_clock_jump(report: &MemberReport) -> Option<Problem> {
+    if !report.is_clock_distrusted {
+        return None;
+    }
+
+    let text = "holds all history, because its clock has jumped ahead by more than an hour";
+    let advice = format!(
+        "correct the clock if it is wrong; otherwise the compaction plugin resumes within 12 hours, or once \
+         {FALLBACK_QUOTA_PERCENT}% of the quota is in use"
+    );
+    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
 }
 
 /// Returns a warning if a restore has paused the notices of an enforced plugin.

@@ -131,6 +131,11 @@ impl PreparedPlugin {
         self.0.credentials_source.clone()
     }
 
+    /// Returns the warnings that the plugin has logged as a backup target within the last day.
+    pub fn target_warnings(&self) -> Vec<String> {
+        self.0.template.plugin.target_warnings.recent(engine::now())
+    }
+
     pub fn cached_files(&self) -> Arc<CachedFiles> {
         Arc::clone(&self.0.cached_files.lock())
     }

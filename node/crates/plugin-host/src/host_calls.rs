@@ -21,6 +21,7 @@ mod outbound_http;
 mod request_leases;
 mod request_values;
 pub(super) mod state;
+pub(super) mod target_warnings;
 pub(super) mod wasi;
 
 use std::time::Duration;

@@ -32,6 +32,7 @@ use super::error::FileError;
 use super::host_calls::backup_rules::ScheduleInput;
 use super::host_calls::delete_impact::CountedDeletes;
 use super::host_calls::diagnostics::Warnings;
+use super::host_calls::target_warnings::TargetWarnings;
 use super::host_calls::wasi::WasiState;
 use super::host_calls::{LogRateLimit, PluginLogListener, UserMetrics};
 use super::kv::{KvReader, ReadNeedsPool};
@@ -61,6 +62,7 @@ pub(super) struct RevisionShared {
     pub(super) memory_overhead_bytes: u64,
     pub(super) is_target: bool,
     pub(super) warnings: Warnings,
+    pub(super) target_warnings: TargetWarnings,
     pub(super) grants: Prefixes,
     pub(super) access: ExternalAccess,
     pub(super) limits: PluginLimits,

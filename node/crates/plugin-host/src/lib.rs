@@ -102,6 +102,7 @@ pub use self::host_calls::delete_impact::{AssumedImpacts, DeleteBound, DeletedKe
 use self::host_calls::diagnostics::{Warning, Warnings};
 pub use self::host_calls::notices::{is_same_notice, notices_text};
 pub use self::host_calls::state::PluginState;
+use self::host_calls::target_warnings::TargetWarnings;
 use self::host_calls::{LogRateLimit, UserMetrics, wasi};
 pub use self::inspect::{Interfaces, read_interfaces};
 pub use self::instance::{CallCost, FieldProblem, PluginFailure, with_cpu_ms};
@@ -481,6 +482,7 @@ impl PluginHost {
             },
             is_target: kinds.contains(&PolicyKind::BackupTarget),
             warnings: Warnings::default(),
+            target_warnings: TargetWarnings::default(),
             grants: Prefixes::of(revision.grants.iter().map(Vec::as_slice)),
             access,
             limits,

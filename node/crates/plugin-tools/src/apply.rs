@@ -59,8 +59,10 @@ pub(super) async fn apply(
     if arguments.loss.accept_loss {
         plan.scope = Scope::AcceptedPlan;
     }
-    let own_warnings = plan.warnings.clone();
-    plan.warnings.extend(plan.change().warnings());
+    // They are printed with the preview, or before the error if it does not come to that.
+    for warning in &plan.warnings {
+        output::warn_later(warning.clone());
+    }
     plan::check(policies, &state, unnamed)?;
     plan::check_is_whole(policies, &state, unnamed)?;
     init_logging(Level::Error)?;
@@ -70,7 +72,7 @@ pub(super) async fn apply(
         diff::lines(&plan).iter().for_each(|line| output::line(line));
     }
     let (flags, is_dry_run) = (arguments.rollout, arguments.run.dry_run);
-    let on_preview = &|preview: &Preview| preview.show_except(format, &plan.warnings);
+    let on_preview = &|preview: &Preview| preview.show(format);
     let RolloutOutcome { epoch, mut preview } = if is_dry_run || plan.is_empty() {
         let preview = flags.dry_run(connection, &plan).await?;
         on_preview(&preview);
@@ -86,7 +88,7 @@ pub(super) async fn apply(
     if let Some(released) = plan.change().released().filter(|_| !is_dry_run) {
         release_history(connection, &state, &released).await?;
     }
-    preview.warnings.splice(..0, own_warnings);
+    preview.warnings.splice(..0, plan.warnings.clone());
     let mut value = preview.add_to(diff::json(&plan), is_dry_run);
     value["policy_epoch"] = epoch.into();
     let outcome = match (plan.is_empty(), is_dry_run) {

@@ -60,6 +60,12 @@ pub(super) async fn configure(
         plan.scope = Scope::AcceptedLoss(name);
     }
     let _token = connection.keep_token_alive();
+    // A member of an older build exports nothing. The change is made all the same.
+    if let Ok(component) = export::component_of(connection, name, before).await
+        && let Ok(manifest) = Manifest::of_file(&component)
+    {
+        unmatched::warn(&component, &manifest, &policies.plugins[0].content.config);
+    }
     let on_preview = &|preview: &Preview| preview.show(format);
     let preview = if is_changed && !run.dry_run {
         Rollout { flags: *flags, before_step: &|_| Ok(()), on_preview }.run(connection, &policies, &plan).await?.preview
@@ -77,17 +83,11 @@ pub(super) async fn configure(
     let plugin = state.get(name).ok_or_else(missing)?;
     let now = plan::leading_revision(plugin).ok_or_else(missing)?;
     let epoch = state.epoch;
-    // A member of an older build exports nothing. The change is made all the same.
-    if let Ok(component) = export::component_of(connection, name, now).await
-        && let Ok(manifest) = Manifest::of_file(&component)
-    {
-        unmatched::warn(&component, &manifest, &policies.plugins[0].content.config);
-    }
     let command = |action| Command::Plugin { action, name };
     let outcome = match (is_changed, now.mode()) {
         (false, _) => "has this configuration already".to_owned(),
         (true, _) if run.dry_run => format!("is unchanged; {DRY_RUN}"),
-        (true, PluginMode::Enforce) if plan.change().risks_history() => {
+        (true, PluginMode::Enforce) if plan.change().risks_history() && !preview.keeps_history() => {
             format!(
                 "is enforced; `{}` undoes that, but does not restore compacted history",
                 command(PluginAction::Rollback)

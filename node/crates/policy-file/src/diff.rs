@@ -43,13 +43,14 @@ pub fn between(before: &PluginLoad, after: &PluginLoad) -> Vec<FieldChange> {
 }
 
 /// Returns the differences that may weaken a policy, in words. Only the plugin knows what its configuration means, so
-/// that is all but a new grant or limit. Even a new rule may be an exception. Of the built-in guard's configuration,
-/// the fields that are provably no weaker are left out.
+/// that is all but a new grant or limit. Even a new rule may be an exception. A raised limit is left out, and
+/// so are the fields of a built-in guard's configuration that are provably no weaker.
 pub(crate) fn weakening_fields(before: &PluginLoad, after: &PluginLoad) -> Vec<String> {
     let describe = |FieldChange { field, before, after }| match (before, after) {
         _ if field == "signature" => None,
         (None, _) if !field.starts_with("config") => None,
         (None, _) => Some(format!("{field} is added")),
+        (Some(old), Some(new)) if field.starts_with("limits.") && new.as_u64() > old.as_u64() => None,
         (Some(_), Some(_)) => Some(format!("{field} changes")),
         (Some(_), None) => Some(format!("{field} is removed")),
     };
@@ -101,7 +102,6 @@ pub fn lines(plan: &Plan<'_>) -> Vec<String> {
         }));
     }
     lines.extend(plan.quota.map(|size| format!("~ quota: {} -> {}", quota_text(plan.state.quota), quota_text(size))));
-    lines.extend(plan.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines
 }
 

@@ -77,25 +77,28 @@ pub enum Scope<'a> {
 
 impl Change<'_> {
     /// Says what the change weakens, what becomes of history and backups, and what can't take effect.
-    pub fn warnings(&self) -> Vec<String> {
+    /// `safe_kinds` are the kinds whose new policy keeps at least as much as the old one, which needs no warning.
+    pub(crate) fn warnings(&self, safe_kinds: &[PolicyKind]) -> Vec<String> {
         let Self { state, after, .. } = self;
         let idle = self.started.iter().flat_map(|(content, kinds)| revision_warnings(state, after, content, kinds));
         let when = if self.scope == Scope::Load { "once activated, " } else { "" };
-        let mut effects = change_warnings(state, after);
-        effects.extend(self.displacement_warnings());
+        let mut effects = change_warnings(state, after, safe_kinds);
         effects.extend(self.history_warning());
-        if self.scope != Scope::Load {
+        if self.scope != Scope::Load && !safe_kinds.contains(&PolicyKind::Compaction) {
             effects.extend(self.replaced_history_warning());
-            effects.extend(self.dropped_revision_warning());
         }
+        effects.extend(self.displacement_warnings(safe_kinds));
         effects.into_iter().map(|effect| format!("{when}{effect}")).chain(idle).chain(self.idle_consent()).collect()
     }
 
     /// Says which flags and plugins a new decider displaces.
-    fn displacement_warnings(&self) -> Vec<String> {
+    fn displacement_warnings(&self, safe_kinds: &[PolicyKind]) -> Vec<String> {
         let before = InForce::of(self.state);
         let mut warnings = Vec::new();
-        for kind in PolicyKind::ALL.into_iter().filter(|kind| *kind != PolicyKind::Admission) {
+        for kind in PolicyKind::ALL {
+            if kind == PolicyKind::Admission || safe_kinds.contains(&kind) {
+                continue;
+            }
             let Some(PluginLoad { name, config, outside, .. }) = self.after.decider(kind) else { continue };
             match before.decider(kind) {
                 Some(old) if old.name == *name => {
@@ -145,10 +148,19 @@ impl Change<'_> {
 }
 
 /// Returns the warnings for a change from `state` to `after`.
-fn change_warnings(state: &ClusterState, after: &InForce) -> Vec<String> {
+fn change_warnings(state: &ClusterState, after: &InForce, safe_kinds: &[PolicyKind]) -> Vec<String> {
     let before = InForce::of(state);
+    // A plugin that posts notices does more than its successor is known to do.
+    let is_safely_replaced = |content: &PluginLoad, kind: PolicyKind| {
+        let has_decided = before.decider(kind).is_some_and(|old| old.name == content.name);
+        let posts_notices = content.outside.as_ref().is_some_and(|outside| !outside.http.is_empty());
+        has_decided && safe_kinds.contains(&kind) && !posts_notices
+    };
     let mut warnings = Vec::new();
-    for (name, (_, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
+    for (name, (content, kinds)) in before.0.iter().filter(|(name, _)| !after.0.contains_key(*name)) {
+        if !kinds.is_empty() && kinds.iter().all(|kind| is_safely_replaced(content, *kind)) {
+            continue;
+        }
         let ends = kinds.iter().filter(|kind| **kind == PolicyKind::Admission || after.decider(**kind).is_none());
         let ends: String = ends.map(|kind| format!("; {}", end_of(*kind))).collect();
         warnings.push(format!("{name} is no longer enforced{ends}"));
@@ -185,7 +197,8 @@ fn change_warnings(state: &ClusterState, after: &InForce) -> Vec<String> {
         let idle = after
             .0
             .iter()
-            .filter(|(name, (_, kinds))| kinds.contains(&kind) && **name != decider.name && !was_idle(name));
+            .filter(|(name, (_, kinds))| kinds.contains(&kind) && **name != decider.name && !was_idle(name))
+            .filter(|(_, (content, _))| !is_safely_replaced(content, kind));
         let kind = kind.as_str();
         let decider = &decider.name;
         warnings.extend(
@@ -194,7 +207,10 @@ fn change_warnings(state: &ClusterState, after: &InForce) -> Vec<String> {
             }),
         );
     }
-    warnings.extend(schedule_warning(state, [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule))));
+    if !safe_kinds.contains(&PolicyKind::BackupSchedule) {
+        let schedules = [&before, after].map(|side| side.decider(PolicyKind::BackupSchedule));
+        warnings.extend(schedule_warning(state, schedules));
+    }
     warnings
 }
 

@@ -1,4 +1,4 @@
-//! Proves that a change of admission-guard's configuration allows no write that was refused before.
+//! Proves that a change of a built-in guard's configuration allows no write that was refused before.
 //!
 //! The types mirror `plugins/admission-guard/src/config.rs`. Nothing is proven of a configuration with other fields.
 
@@ -7,11 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use kuorum_plugin_host::ManifestKey;
 use kuorum_proto::kuorum::v1::PluginLoad;
 use serde::Deserialize;
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use super::builtin;
+use super::{builtin, plan};
 
 const GUARD: &str = "builtin:admission-guard";
+const RULES: &str = "builtin:admission-rules";
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
@@ -76,9 +78,16 @@ struct Rate {
 }
 
 /// Returns the top-level fields of the configuration that are at least as strict as before. Empty unless both revisions
-/// have the same component, and that is the built-in guard.
+/// have the same component, and that is a built-in guard.
 pub(crate) fn fields_not_weakened(before: &PluginLoad, after: &PluginLoad) -> Vec<&'static str> {
-    if before.sha256 != after.sha256 || !is_guard(after) {
+    if before.sha256 != after.sha256 || before.config == after.config {
+        return Vec::new();
+    }
+    if is_builtin(after, RULES) {
+        let [old, new] = [before, after].map(|content| plan::config_value(&content.config));
+        return ["rules", "schemas"].into_iter().filter(|field| keeps_checks(&old[field], &new[field])).collect();
+    }
+    if !is_builtin(after, GUARD) {
         return Vec::new();
     }
     let [Ok(old), Ok(new)] = [before, after].map(|content| serde_json::from_str::<Rules>(&content.config)) else {
@@ -95,12 +104,24 @@ pub(crate) fn fields_not_weakened(before: &PluginLoad, after: &PluginLoad) -> Ve
 }
 
 /// The source names the guard of any release. The hash finds this binary's guard if it was loaded from a file.
-fn is_guard(content: &PluginLoad) -> bool {
-    if content.source == GUARD {
+fn is_builtin(content: &PluginLoad, source: &str) -> bool {
+    if content.source == source {
         return true;
     }
-    let component = builtin::find(GUARD).and_then(|guard| guard.component());
+    let component = builtin::find(source).and_then(|guard| guard.component());
     component.is_ok_and(|component| Sha256::digest(component)[..] == content.sha256[..])
+}
+
+/// Compares two lists of admission-rules. A write must pass every entry, so an added one can't weaken another. An entry
+/// that only warns refuses nothing.
+fn keeps_checks(old: &Value, new: &Value) -> bool {
+    let denying = |list: &Value| {
+        let entries = list.as_array().into_iter().flatten().filter(|entry| entry["action"] != "warn");
+        let meaning = |entry: &Value| ["prefix", "operations", "expression", "schema"].map(|key| entry[key].clone());
+        Vec::from_iter(entries.map(meaning))
+    };
+    let new = denying(new);
+    denying(old).iter().all(|entry| new.contains(entry))
 }
 
 /// `None` means no limit.
@@ -162,7 +183,8 @@ impl Rates {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use kuorum_proto::kuorum::v1::PluginLimits;
+    use serde_json::json;
 
     use super::*;
     use crate::diff::weakening_fields;
@@ -202,6 +224,21 @@ mod tests {
         ] {
             assert!(!warns(field, &weak, &strict), "{weak} to {strict}");
             assert!(warns(field, &strict, &weak), "{strict} to {weak}");
+        }
+    }
+
+    #[test]
+    fn an_added_expression_or_a_raised_limit_draws_no_warning_and_its_reversal_does() {
+        let rules = |rules: Value| PluginLoad { source: RULES.to_owned(), ..guard(&json!({ "rules": rules })) };
+        let rule = |expression: &str, action: &str| json!({ "expression": expression, "action": action });
+        let fuel = |fuel| PluginLoad { limits: Some(PluginLimits { fuel, ..Default::default() }), ..guard(&json!({})) };
+        for (weak, strict) in [
+            (rules(json!([rule("a", "deny")])), rules(json!([rule("b", "deny"), { "expression": "a", "name": "x" }]))),
+            (rules(json!([rule("a", "warn")])), rules(json!([rule("a", "deny")]))),
+            (fuel(1), fuel(2)),
+        ] {
+            assert!(weakening_fields(&weak, &strict).is_empty(), "{weak:?}");
+            assert!(!weakening_fields(&strict, &weak).is_empty(), "{strict:?}");
         }
     }
 

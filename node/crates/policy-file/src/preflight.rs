@@ -64,6 +64,7 @@ pub(crate) struct PreflightOutcome {
     pub(crate) warnings: Vec<String>,
     /// Whether --force overrode an objection. A quota plugin may then never decide.
     pub(crate) is_forced: bool,
+    is_history_held: bool,
 }
 
 impl Subject {
@@ -96,7 +97,7 @@ impl Subject {
         }
         let later = if is_deferred { "; until that is fixed, enforcing the plugin needs --force" } else { "" };
         let warnings = objections.iter().map(|text| named(text) + later).chain(warnings.iter().map(named)).collect();
-        Ok(PreflightOutcome { is_forced: is_objected, name, plans, existing_keys, warnings })
+        Ok(PreflightOutcome { is_forced: is_objected, is_history_held: false, name, plans, existing_keys, warnings })
     }
 
     async fn ask(&self, connection: &MemberConnection) -> Result<PluginTrialResponse> {
@@ -124,14 +125,26 @@ impl Subject {
 }
 
 impl PreflightOutcome {
+    /// Returns whether the revision keeps at least as much as the policies of this kind that it replaces.
+    pub(crate) fn keeps_as_much(&self, kind: PolicyKind) -> bool {
+        self.plans.iter().any(|plan| plan.kind == kind.as_str() && plan.keeps_as_much)
+    }
+
+    /// Says that the first compaction, if there is one, is subject to a hold on history.
+    pub(crate) fn mention_hold(&mut self) {
+        self.is_history_held = true;
+    }
+
     /// Says what the revision would do first, and sets its week beside that of the policy in force.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for plan in &self.plans {
-            let held = if plan.delete.is_empty() {
-                ""
-            } else {
+            let held = if !plan.delete.is_empty() {
                 "; the deletion waits for a day, unless you run `kuorum backup now --accept-retention`"
+            } else if plan.compact_to.is_some() && self.is_history_held {
+                "; history that an earlier policy would keep is compacted only after its hold of an hour"
+            } else {
+                ""
             };
             lines.push(format!("{} would first {}{held}", self.name, plan.text));
             if let Some(before) = &plan.before {
@@ -174,7 +187,7 @@ impl PreflightOutcome {
     }
 
     pub(crate) fn plans_json(&self) -> impl Iterator<Item = Value> {
-        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices, before, after }| {
+        self.plans.iter().map(|PluginTrialPlan { kind, text, compact_to, delete, notices, before, after, .. }| {
             json!({
                 "plugin": self.name,
                 "kind": kind,

@@ -34,6 +34,8 @@ pub struct LossFlag {
 #[derive(Default)]
 pub struct Preview {
     preflights: Vec<PreflightOutcome>,
+    /// The kinds whose new policy keeps at least as much as the one that it replaces.
+    safe_kinds: Vec<PolicyKind>,
     pub warnings: Vec<String>,
     /// Whether a plugin that the change enforces would refuse all writes. A warning says so.
     pub stops_writes: bool,
@@ -72,10 +74,19 @@ impl Preview {
                 preview.warnings.insert(0, warning);
                 preview.stops_writes = true;
             }
+            for kind in PolicyKind::ALL {
+                let decides = change.after.decider(kind).is_some_and(|decider| decider.name == tried.name);
+                if decides && tried.keeps_as_much(kind) {
+                    preview.safe_kinds.push(kind);
+                }
+            }
+            if change.holds_history() && !tried.keeps_as_much(PolicyKind::Compaction) {
+                tried.mention_hold();
+            }
             preview.warnings.append(&mut tried.warnings);
             preview.preflights.push(tried);
         }
-        preview.warnings.extend(change.warnings());
+        preview.warnings.extend(change.warnings(&preview.safe_kinds));
         Ok(preview)
     }
 
@@ -84,15 +95,16 @@ impl Preview {
         self.preflights.iter().any(|tried| tried.name == name && tried.is_forced)
     }
 
-    pub fn show(&self, format: OutputFormat) {
-        self.show_except(format, &[]);
+    /// Returns whether the new compaction policy keeps all history that the earlier ones would keep.
+    pub fn keeps_history(&self) -> bool {
+        self.safe_kinds.contains(&PolicyKind::Compaction)
     }
 
-    /// Prints the preview, without the warnings that are shown already.
-    pub fn show_except(&self, format: OutputFormat, shown: &[String]) {
+    /// Prints the preview, and the warning of the command.
+    pub fn show(&self, format: OutputFormat) {
         let lines = self.preflights.iter().flat_map(PreflightOutcome::lines);
         lines.filter(|_| format == OutputFormat::Table).for_each(|line| output::say(&line));
-        output::warn(&Vec::from_iter(self.warnings.iter().filter(|warning| !shown.contains(warning)).cloned()));
+        output::warn(&self.warnings);
     }
 
     /// Adds the preview's fields to a command's JSON.

@@ -22,6 +22,7 @@ pub mod refusals;
 mod status;
 pub mod tail;
 pub mod unloaded;
+pub(crate) mod waits;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,6 +47,7 @@ use overrides::Overrides;
 use own_target::OwnTarget;
 use recorder::Recorders;
 use tail::Broadcaster;
+use waits::CompactionWaits;
 
 use self::unloaded::UnloadedRevisions;
 
@@ -251,6 +253,7 @@ struct LoadedState {
     broadcaster: Broadcaster,
     recorders: Recorders,
     overrides: Overrides,
+    waits: CompactionWaits,
     unloaded: UnloadedRevisions,
     /// The newest verified backup of any member. A lock, since each assessment of the cluster writes and every checked
     /// request reads.
@@ -299,6 +302,10 @@ impl LoadedPlugins {
 
     pub fn overrides(&self) -> &Overrides {
         &self.0.overrides
+    }
+
+    pub(crate) fn waits(&self) -> &CompactionWaits {
+        &self.0.waits
     }
 
     pub fn recorders(&self) -> &Recorders {

@@ -6,12 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use kuorum_tests::eventually;
+use kuorum_tests::http_mock::{Mock, Reply};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{kuorum, run_with};
 use kuorum_tests::s3::{self, S3};
 
-use super::{LIST_POLL, Target, in_s3};
+use super::{LIST_POLL, Target, in_s3, status};
 use crate::backup::automatic::{PUBLIC_KEY, SECRET_KEY};
+use crate::backup::s3_client::bucket;
 
 const FAST_TAIL: &str = "--backup-tail-interval=1s";
 
@@ -50,6 +52,25 @@ async fn fill(member: &Member) -> String {
 fn value(target: &Target<'_>, flags: &[&str]) -> String {
     let printed = target.run(&[&["keys", "get", "k", "--from", "URL"], flags].concat());
     printed.out.lines().last().unwrap().to_owned()
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_lock_that_may_not_be_read_is_a_note() {
+    let bucket = bucket();
+    let server = Mock::start(move |asked| match asked.method == "HEAD" || asked.target.contains("?retention") {
+        true => Reply::new(403, ""),
+        false => bucket(asked),
+    });
+    let url = format!("s3://backups/prod?endpoint={}&region=r&lock.mode=governance&lock.days=1", server.url());
+    let target = Target { url, variables: &s3::VARIABLES };
+    let member = target.member(&["--backup-to", &target.url]).await;
+    back_up(&member, "full").await;
+
+    let report = status(&member);
+    let mut problems = report["problems"].as_array().unwrap().iter();
+    let note = problems.find(|problem| problem["code"] == "plugin" && problem["severity"] == "note");
+    assert!(note.is_some_and(|note| note.to_string().contains("s3:GetObjectRetention")), "{report}");
 }
 
 #[test]

@@ -4,12 +4,13 @@ use kuorum_proto::etcdserverpb as pb;
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::eventually;
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, kuorum, on_terminal, quota, run_with};
+use kuorum_tests::plugin_command::{Printed, ask, backup, kuorum, on_terminal, quota, run_with};
 use kuorum_tests::random::Random;
 use kuorum_tests::subject::Subject;
 use serde_json::{Value, json};
 
 use super::status;
+use crate::docs::cookbook::recipe;
 use crate::plugin::compaction::{Clocks, OLD_WITHIN, is_compacted_to, stays_compacted_to, write};
 use crate::plugin::simulate::ShortenedClock;
 use crate::plugin::{load_script, put, script};
@@ -63,7 +64,7 @@ async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_i
     // After two more changes, the first revision is no longer loaded.
     configure(&cluster.members[0], &json!({ "to": 80 }), &[]);
     let second = configure(&cluster.members[0], &json!({ "to": 70 }), &[]);
-    assert!(second["warnings"][1].as_str().unwrap().ends_with(r#"was {"to":10}"#), "{second}");
+    assert!(second["warnings"][0].as_str().unwrap().ends_with(r#"was {"to":10}"#), "{second}");
     let unrelated = cluster.members[0].home().join("policies.toml");
     std::fs::write(&unrelated, "quota = '3GiB'").unwrap();
     ask(&cluster.members[0], &["apply", "-f", unrelated.to_str().unwrap(), "--accept-loss"]).json();
@@ -83,6 +84,38 @@ async fn a_typo_costs_no_history_until_the_printed_command_is_run_or_the_quota_i
     eventually!(cluster.client(0).status().await.db_size > 1_200_000, "the size is not measured");
     quota(&cluster.members[0], &["set", &cluster.client(0).status().await.db_size.to_string()]).json();
     is_compacted_to(&cluster, 0, 75, OLD_WITHIN).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_longer_retention_draws_no_warning_and_a_shorter_one_draws_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let target = format!("--backup-dir={}", directory.path().display());
+    let flags = ["--auto-compaction-retention=1h", "--backup-interval=1h", "--backup-keep=12h", &target];
+    let cluster = Cluster::started(&Subject::kuorum(), 1, &flags).await;
+    let member = &cluster.members[0];
+    backup(&["now", "--endpoints", &member.endpoint(), "--output=json"]).json();
+    let warnings = |printed: Printed| {
+        assert_eq!(printed.code, 0, "{printed:?}");
+        printed.err.matches("warning: ").count()
+    };
+    let configure = |name: &str, config: &str| warnings(ask(member, &["configure", name, "--config-json", config]));
+
+    assert_eq!(warnings(load_script(&cluster, 0, recipe("keep-week"), &[])), 0);
+    assert_eq!(warnings(ask(member, &["activate", "keep-week"])), 0);
+    // The leader compares the policies before it reports the first plan.
+    eventually!(ask(member, &["inspect", "keep-week"]).out.contains("compact nothing"), "it is never called");
+    assert!(!status(member).contains("history-held"));
+    assert_eq!(configure("keep-week", r#"{"history": "6d"}"#), 1);
+    eventually!(status(member).contains("history-held"), "nobody is told");
+    // This is longer than the last retention, but shorter than the one that is still held.
+    assert_eq!(configure("keep-week", r#"{"history": "150h"}"#), 1);
+
+    assert_eq!(warnings(ask(member, &["load", "builtin:backup-retention"])), 0);
+    assert_eq!(warnings(ask(member, &["activate", "backup-retention"])), 0);
+    assert_eq!(configure("backup-retention", r#"{"daily": 14, "incremental_interval_minutes": 25}"#), 0);
+    assert_eq!(configure("backup-retention", r#"{"daily": 13, "incremental_interval_minutes": 25}"#), 1);
+    assert_eq!(configure("backup-retention", r#"{"daily": 13, "incremental_interval_minutes": 30}"#), 1);
 }
 
 #[tokio::test]

@@ -178,6 +178,7 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
     let (backups, recipients) = (node.backups.handle.clone(), Some(node.backups.recipients.clone()));
     let is_in_data_dir = node.backups.is_in_data_dir && target.plugin.is_empty();
     let credentials = node.loaded_plugins.backup_credentials().unwrap_or_default();
+    let target_warnings = node.loaded_plugins.backup_target_warnings();
     let schedule = schedule_plugin(node);
     let report = move || {
         let (status, tail) = (backups.status(), backups.tail.status());
@@ -216,6 +217,9 @@ pub(super) async fn report(node: &Node, request: &ClusterStatusRequest) -> Resul
             keys_trouble: status.keys_trouble.unwrap_or_default().to_owned(),
             is_in_data_dir,
             credentials,
+            listing_age_ms: status.listing_age_ms,
+            loss_age_ms: status.loss_age_ms,
+            target_warnings,
         })
     };
     node.pools.medium.run(JobOwner::CLUSTER, report).await

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::BackupRunner;
 use crate::marker::{Marker, MarkerId, MarkerKind};
 use crate::state::ReadBack;
+use crate::tail_handle::Unusable;
 use crate::target::{ListedObject, Target};
 use crate::writer::BackupError;
 
@@ -75,6 +76,7 @@ impl BackupRunner {
         let corrupt: BTreeSet<String> = ids.filter(|id| self.is_corrupt(id)).cloned().collect();
 
         self.corruption = if corrupt.is_empty() { Corruption::default() } else { self.count_corrupt_chains(&corrupt) };
+        self.deps.handle.tail.set_unusable(Unusable::Corrupt, self.corruption.first.is_some());
         self.deps.handle.update(|status| status.corrupt = corrupt.into_iter().collect());
     }
 

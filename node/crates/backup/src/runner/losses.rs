@@ -323,13 +323,18 @@ impl BackupRunner {
         self.deps.handle.set_loss(self.state.loss().map(LostBackups::to_string));
     }
 
-    /// Reports a loss if the backup directory had backups and no longer exists. Nothing is persisted, since the next
-    /// listing shows more.
+    /// Reports a loss if the backup directory had backups and no longer exists, and stops showing those backups.
+    /// Nothing is persisted or forgotten, since the next listing shows more.
     pub(super) fn report_missing_dir(&self, chosen: &ChosenTarget) {
         let Some(dir) = chosen.dir.as_ref().map(BackupDir::name) else { return };
-        let had_backups = self.state.newest().is_some();
-        if had_backups && matches!(dir.try_exists(), Ok(false)) {
+        if self.state.newest().is_none() {
+            return;
+        }
+        if matches!(dir.try_exists(), Ok(false)) {
+            self.deps.handle.set_target_gone();
             self.deps.handle.set_loss(Some(format!("{} is gone: mount its disk", dir.display())));
+        } else if dir.is_file() {
+            self.deps.handle.set_target_gone();
         }
     }
 

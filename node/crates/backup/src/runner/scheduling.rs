@@ -85,6 +85,10 @@ impl BackupRunner {
             self.listing.repeat_within_a_minute();
         }
         self.look_out_for_other_side();
+        if chosen.dir.is_some() && self.deps.handle.tail.has_just_failed() {
+            // The directory may be gone, and its backups are shown until a listing finds that out.
+            self.listing.repeat_soon();
+        }
 
         let has_new_backups = self.record.has_new_chain(&self.deps) || self.has_history_changed();
         let is_outdated = has_new_settings || may_have_consent || has_new_backups;

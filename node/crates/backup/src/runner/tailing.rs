@@ -92,7 +92,7 @@ impl Tailing {
         TailFacts {
             interval_ms: deps.settings.tail_interval_ms,
             segments: self.length as u64,
-            unsaved_ms: deps.handle.tail.status().age_ms,
+            unsaved_ms: deps.handle.tail.pending_age_ms(),
             needs_repair: self.may_repair && (self.has_hole() || self.has_other_keys),
             is_distrusted: self.may_repair && self.distrusted.is_some(),
         }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::bytes_of;
 use crate::bindings::kuorum::policy::log::{Host, Level};
 use crate::engine;
-use crate::instance::{HostState, RevisionShared};
+use crate::instance::{CallKind, HostState, RevisionShared};
 
 pub(super) const LINE_BYTES_MAX: usize = 4 * 1024;
 const FIELDS_MAX: usize = 16;
@@ -81,6 +81,9 @@ impl Host for HostState {
     fn write(&mut self, level: Level, message: String, fields: Vec<(String, String)>) -> wasmtime::Result<()> {
         self.count_host_call(message.len() + bytes_of(&fields))?;
         self.write_line(level, &message, &fields);
+        if self.call.kind == CallKind::BackupTarget && matches!(level, Level::Warn) {
+            self.plugin.target_warnings.add(&message, engine::now());
+        }
         if self.is_preflight && matches!(level, Level::Error) {
             self.call.unlogged_error = Some(one_line(&message));
         }

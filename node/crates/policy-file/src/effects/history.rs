@@ -30,6 +30,11 @@ impl Change<'_> {
         self.replaced().is_some() && (self.released().is_some() || self.why_unheld().is_some())
     }
 
+    /// Returns whether the history of the replaced compaction policy is held after the change.
+    pub(crate) fn holds_history(&self) -> bool {
+        self.replaced().is_some() && !self.risks_history()
+    }
+
     fn accepts_loss_of(&self, name: &str) -> bool {
         if self.scope != Scope::AcceptedPlan {
             return self.scope == Scope::AcceptedLoss(name);
@@ -71,27 +76,28 @@ impl Change<'_> {
         if let Some(reason) = self.why_unheld() {
             return Some(format!("{unheld}: {reason}"));
         }
-        let replaced = if replaced == *name { format!("the replaced revision of {name}") } else { replaced };
+        let replaced = if replaced == *name { "its replaced revision".to_owned() } else { replaced };
         let accept = Command::Plugin { action: PluginAction::EndHold(None), name };
+        let dropped = self.dropped_revision().unwrap_or_default();
         Some(format!(
-            "the history that {replaced} would keep is held for an hour, or until {FALLBACK_QUOTA_PERCENT}% of the \
-             quota is in use; `{accept}` ends the hold"
+            "{name} may compact history that {replaced} would keep; that history is held for an hour, or until \
+             {FALLBACK_QUOTA_PERCENT}% of the quota is in use, and `{accept}` ends the hold{dropped}"
         ))
     }
 
-    /// Returns the warning for a second change within a hold. It drops the revision that a rollback would have brought
-    /// back.
-    pub(super) fn dropped_revision_warning(&self) -> Option<String> {
+    /// Returns the end of that warning for a second change within a hold. It drops the revision that a rollback would
+    /// have brought back.
+    fn dropped_revision(&self) -> Option<String> {
         let successor = self.after.decider(PolicyKind::Compaction)?;
         let name = self.replaced().filter(|name| *name == successor.name)?;
         let previous = self.state.get(&name)?.previous.as_ref()?;
         let holder = holders(self.state).iter().rfind(|holder| holder.identity == previous.identity)?;
-        if plan::has_content(previous, successor) || self.risks_history() {
+        if plan::has_content(previous, successor) {
             return None;
         }
         let config = plan::config_value(&previous.config).to_string();
         Some(format!(
-            "a rollback can no longer return to revision {} of {name}, and nothing is compacted until {}; its \
+            ". A rollback can no longer return to revision {}, so the hold covers all history until {}; its \
              configuration was {config:.CONFIG_CHARS_MAX$}",
             previous.number,
             date::text(holder.until_ms)

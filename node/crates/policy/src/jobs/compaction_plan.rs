@@ -33,7 +33,8 @@ use self::defragmentation::{check_space, defragment_round};
 pub(crate) use self::input::{LeaderStats, PlanningStats, versions};
 use super::periodic_plugins::{self, LogDeduplicator, PeriodicCall, PeriodicPolicy};
 use super::plugin_state::WithState;
-use super::{JobContext, history_hold};
+use super::{JobContext, blocking, history_hold};
+use crate::loaded_plugins::waits::HoldReview;
 use crate::loaded_plugins::{ActivePlugin, ScheduleKey, tail};
 
 /// The leader's RPCs to the members, itself included.
@@ -50,16 +51,29 @@ pub trait MemberRpcs: 'static {
 
 /// Runs the job until the future is dropped.
 pub async fn run(context: Arc<JobContext>, rpcs: Arc<impl MemberRpcs>, fallback: ScheduleFallback) {
+    let clock = ClockJump::new(context.read_clocks());
+    context.loaded_plugins.waits().set_clock(clock);
     let job = CompactionJob {
         context: Arc::clone(&context),
         rpcs,
         last: None,
         holders: 0,
         defragments_from_ms: 0,
-        clock: ClockJump::new(context.read_clocks()),
+        clock,
         logged: LogDeduplicator::default(),
     };
     periodic_plugins::run(context, fallback, job).await;
+}
+
+/// Returns true if a compaction plugin is enforced, and this member would not let it compact because its wall clock has
+/// jumped ahead.
+pub fn is_clock_distrusted(context: &JobContext) -> bool {
+    if context.loaded_plugins.table().decider(PolicyKind::Compaction).is_none() {
+        return false;
+    }
+    let (db_bytes, quota_bytes) = context.admitter.space();
+    let is_near_quota = plan::is_near_quota(db_bytes, quota_bytes);
+    context.loaded_plugins.waits().is_clock_distrusted(|| context.read_clocks(), is_near_quota)
 }
 
 struct CompactionJob<R> {
@@ -163,6 +177,9 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
     async fn execute(&mut self, call: &PeriodicCall<PlanningStats>, answer: HeldPlan, cpu_ms: u64) -> u64 {
         let PeriodicCall { active, prepared, ctx, began, stats } = call;
         let CompactionResult { plan, spent } = &answer.planned;
+        if active.is_enforced() {
+            self.review_hold(call).await;
+        }
         let store = self.context.store.get();
         let defrag_wait_ms = self.defragments_from_ms.saturating_sub(self.context.now_ms());
         let mut rails = GuardRails { defrag_wait_ms, ..stats.rails(&store, ctx) };
@@ -218,6 +235,23 @@ impl<R: MemberRpcs> PeriodicPolicy for CompactionJob<R> {
 }
 
 impl<R: MemberRpcs> CompactionJob<R> {
+    /// Compares the enforced plugin with the policies that hold history, once after each change.
+    async fn review_hold(&self, call: &PeriodicCall<PlanningStats>) {
+        let holders = history_hold::holders(&self.context);
+        let decider = call.active.identity().clone();
+        if self.context.loaded_plugins.waits().is_reviewed(&holders, &decider) {
+            return;
+        }
+        let (context, stats) = (Arc::clone(&self.context), Arc::clone(&call.stats));
+        let (plugin, ctx) = (call.prepared.clone(), call.ctx);
+        blocking(move || {
+            let (needless, needed) =
+                holders.into_iter().partition(|old| history_hold::is_needless(&context, &stats, (old, &plugin), ctx));
+            context.loaded_plugins.waits().set_review(HoldReview { decider, needed, needless });
+        })
+        .await;
+    }
+
     fn end_hold_near_quota(&self) {
         let JobContext { admitter, consensus, .. } = &*self.context;
         let (db_bytes, quota_bytes) = admitter.space();
@@ -268,6 +302,7 @@ impl<R: MemberRpcs> CompactionJob<R> {
         let was_distrusted = self.clock.is_distrusted();
         let (db_bytes, quota_bytes) = self.context.admitter.space();
         self.clock.observe(reading, plan::is_near_quota(db_bytes, quota_bytes));
+        self.context.loaded_plugins.waits().set_clock(self.clock);
         if self.clock.is_distrusted() && !was_distrusted {
             warn!("the clock has jumped ahead, so no plugin compacts for up to 12 hours; correct it if it is wrong");
         }

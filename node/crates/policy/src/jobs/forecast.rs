@@ -3,6 +3,7 @@
 //! The question is what becomes of the history, the backups and the keys that exist now. So the store does not grow.
 //! Only [`overflow`] lets it grow, to see whether a compaction policy fits into the quota.
 
+mod comparison;
 mod growth;
 mod overflow;
 
@@ -20,6 +21,7 @@ use kuorum_state::policy::backup::{BackupAction, ExistingBackup, deletable, tip}
 use kuorum_state::policy::plan::CompactionBounds;
 use kuorum_store::mvcc::revision::Revision;
 
+pub(super) use self::comparison::Comparison;
 use super::backup_plan::{PlanInput, ScheduleClocks};
 use super::compaction_plan::PlanningStats;
 use super::{JobContext, plugin_state, quota};

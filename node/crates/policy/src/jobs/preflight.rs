@@ -20,9 +20,9 @@ use kuorum_store::mvcc::revision::Revision;
 
 use super::backup_plan::{ScheduleClocks, ids_text};
 use super::compaction_plan::{MemberRpcs, PlanningStats};
-use super::forecast::{self, DAY_MS, Forecast, Steps};
+use super::forecast::{self, Comparison, DAY_MS, Forecast, Steps};
 use super::keys_preflight::KeysPreflight;
-use super::{JobContext, plugin_state, quota};
+use super::{JobContext, history_hold, plugin_state, quota};
 
 /// No call with a generated request begins after this time.
 const GENERATED_TIME_MAX: Duration = Duration::from_secs(2);
@@ -67,7 +67,8 @@ impl Preflight {
                 Ok(plan) => {
                     let before = self.forecast_in_force(kind, ctx);
                     let after = Some(self.forecast_tried(kind, ctx, &mut response));
-                    response.plans.push(PluginTrialPlan { before, after, ..plan });
+                    let keeps_as_much = self.keeps_as_much(kind, ctx);
+                    response.plans.push(PluginTrialPlan { before, after, keeps_as_much, ..plan });
                 }
                 Err(failure @ (PluginFailure::Transient { .. } | PluginFailure::OutOfMemory { .. })) => {
                     response.warnings.push(format!("the preflight check could not run: {failure}"));
@@ -83,6 +84,30 @@ impl Preflight {
         response.warnings.extend(self.idle_notices().map(str::to_owned));
         response.warnings.extend(self.plugin.warnings());
         response
+    }
+
+    /// Returns true if the revision keeps at least what the policy in force keeps, and what is held for earlier ones.
+    fn keeps_as_much(&self, kind: PolicyKind, ctx: Ctx) -> bool {
+        let context = &self.context;
+        match kind {
+            PolicyKind::Compaction => {
+                let stats = self.stats.as_ref().expect("a compaction plugin's are collected");
+                let mut replaced = history_hold::holders(context);
+                replaced.push(history_hold::in_force(context));
+                replaced.iter().all(|old| history_hold::is_needless(context, stats, (old, &self.plugin), ctx))
+            }
+            PolicyKind::BackupSchedule => {
+                let table = context.loaded_plugins.table();
+                let old = match table.decider(kind).map(|decider| decider.prepared()) {
+                    Some(None) => return false,
+                    Some(prepared) => prepared,
+                    None => None,
+                };
+                let new = Forecast::new(context, Some(&self.plugin), ctx);
+                Comparison::new(Forecast::new(context, old, ctx), new).keeps_backups(&self.backups)
+            }
+            PolicyKind::Quota | PolicyKind::Admission | PolicyKind::BackupTarget => false,
+        }
     }
 
     /// Returns the week under the policy in force. `None` if that is the tried revision, or is not ready on this

@@ -9,7 +9,7 @@ use kuorum_plugin_host::{PluginSource, PolicyKind, PreparedPlugin};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::{ActivePlugin, LoadedPlugins, Readiness, settings_digest};
+use super::{ActivePlugin, LoadedPlugins, settings_digest};
 
 /// The fields by which the built-in targets choose a place. Any other field may be a secret.
 const PLACE_FIELDS: [&str; 3] = ["bucket", "prefix", "folder"];
@@ -75,10 +75,19 @@ impl LoadedPlugins {
 
     /// Names the credentials of the backup target. `None` if it has none, or if its plugin is not prepared.
     pub fn backup_credentials(&self) -> Option<String> {
+        self.prepared_backup_target()?.credentials_source()
+    }
+
+    /// Returns the warnings that the plugin behind the backup target has logged within the last day.
+    pub fn backup_target_warnings(&self) -> Vec<String> {
+        self.prepared_backup_target().map(|plugin| plugin.target_warnings()).unwrap_or_default()
+    }
+
+    /// Returns the enforced backup-target plugin, or else that of `--backup-to`. `None` unless it is prepared.
+    fn prepared_backup_target(&self) -> Option<PreparedPlugin> {
         if let Some(enforced) = self.table().decider(PolicyKind::BackupTarget) {
-            let Readiness::Ready(prepared) = enforced.readiness() else { return None };
-            return prepared.credentials_source();
+            return enforced.prepared().cloned();
         }
-        self.own_target()?.outcome()?.ok()?.credentials_source()
+        self.own_target()?.outcome()?.ok()
     }
 }

@@ -12,6 +12,7 @@ pub struct ClockReading {
     pub clock_ms: u64,
 }
 
+#[derive(Clone, Copy)]
 pub struct ClockJump {
     /// The wall-clock time at which the monotonic clock was 0, by the last reading that was trusted.
     origin_ms: u64,

@@ -271,9 +271,11 @@ impl MemberBackups<'_> {
             return None;
         }
 
-        let text = format!("has a warning from its backup target: {}", self.report.target_warnings.join("; "));
+        let warnings = self.report.target_warnings.join("; ");
+        let text = format!("has a warning from its backup target: {warnings}");
         let advice = "the member's log has the details; this note ends a day after the last warning";
-        Some(problem(Note, ProblemCode::Plugin, text, advice))
+        let found = problem(Note, ProblemCode::Plugin, text, advice);
+        Some(found.summary("the backup target has logged a warning", &[&warnings], advice))
     }
 
     /// Finds backups that stay for a while after a change of the schedule. A mass deletion is a problem of its own.

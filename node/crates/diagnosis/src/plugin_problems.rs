@@ -272,7 +272,9 @@ fn find_clock_jump(report: &MemberReport) -> Option<Problem> {
         "correct the clock if it is wrong; otherwise the compaction plugin resumes within 12 hours, or once \
          {FALLBACK_QUOTA_PERCENT}% of the quota is in use"
     );
-    Some(problem(Note, ProblemCode::HistoryHeld, text, advice))
+    let fact = "the clock has jumped ahead by more than an hour, so no plugin compacts for up to 12 hours";
+    let found = problem(Note, ProblemCode::HistoryHeld, text, advice);
+    Some(found.summary("compaction is paused after a clock jump", &[fact], "correct the clock if it is wrong"))
 }
 
 /// Returns a warning if a restore has paused the notices of an enforced plugin.

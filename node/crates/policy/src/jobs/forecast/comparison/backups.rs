@@ -12,6 +12,9 @@ use crate::jobs::forecast::{DAY_MS, HOUR_MS, MINUTE_MS, WEEK_MS};
 /// Series of backups at regular times: the period, and the number of periods. A retention rule counts only the periods
 /// that have a backup, so each needs a series as dense as itself.
 const SERIES: [(u64, u64); 4] = [(HOUR_MS, 800), (DAY_MS, 800), (WEEK_MS, 400), (30 * DAY_MS, 400)];
+/// The two densest series are compared again after these days, which fall on other days of the week and in other
+/// months. On one date, a weekly rule may happen to keep the backup that a shorter daily rule gives up.
+const LATER_DAYS: [u64; 2] = [37, 74];
 /// The backups in a row whose pauses are measured. A daily schedule may skip the weekend.
 const PAUSES: usize = 8;
 /// A longer pause counts as this long.
@@ -35,11 +38,16 @@ fn compare(existing: &[ExistingBackup], now_ms: u64, plan: &mut impl Plans) -> O
     if !kept(Side::New, existing, now_ms, plan)?.is_superset(&kept(Side::Old, existing, now_ms, plan)?) {
         return Some(false);
     }
-    for (period_ms, periods) in SERIES {
-        let backups = series(now_ms, period_ms, periods, 1)?;
-        let old = kept(Side::Old, &backups, now_ms, plan)?;
+    let mut trials = Vec::from(SERIES.map(|shape| (now_ms, shape)));
+    for days in LATER_DAYS {
+        trials.push((now_ms + days * DAY_MS, SERIES[0]));
+        trials.push((now_ms + days * DAY_MS, SERIES[1]));
+    }
+    for (at_ms, (period_ms, periods)) in trials {
+        let backups = series(at_ms, period_ms, periods, 1)?;
+        let old = kept(Side::Old, &backups, at_ms, plan)?;
         // If the old schedule keeps the whole series, the end of its retention is unknown.
-        if old.len() == backups.len() || !kept(Side::New, &backups, now_ms, plan)?.is_superset(&old) {
+        if old.len() == backups.len() || !kept(Side::New, &backups, at_ms, plan)?.is_superset(&old) {
             return Some(false);
         }
     }

@@ -49,7 +49,7 @@ fn run() -> ExitCode {
     if let Some(code) = cli::run(&arguments, environment()) {
         return code;
     }
-    match config::parse_with_options(arguments.into_iter(), environment()) {
+    match config::parse_with_options(arguments.iter().cloned(), environment()) {
         Ok((Command::PrintVersion, _)) => print(&config::version_text()),
         // Scripts search this help for a flag to detect a feature, so only a terminal gets the short one.
         Ok((Command::PrintHelp(_), _)) if io::stdout().is_terminal() => {
@@ -65,7 +65,11 @@ fn run() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        Err(error) => refuse(&error),
+        Err(error) => {
+            let code = refuse(&error);
+            kuorum::server::report_refused_flags(arguments, &error);
+            code
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 //!   had.
 //! - `bootstrap` completes a new cluster, and `initial_policies` gives it its plugins.
 //! - `restore_target` runs the plugin that `--restore-from` names. `restart` starts a member anew in the same
-//!   process.
+//!   process. `failed_start` keeps a pod up to report why its member can't start.
 //! - `handles` holds the handles that the threads share. `saved_logins` keeps tokens across a restart.
 //! - `store` and `raft` start the apply, watch, disk, raft and WAL threads, and the peer connections.
 //! - `background`, `backups` and `plugins` start the background jobs.
@@ -17,6 +17,7 @@ mod background;
 mod backup_survey;
 mod backups;
 mod bootstrap;
+mod failed_start;
 mod follow;
 mod handles;
 mod inherited_quota;
@@ -39,6 +40,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use backup_survey::BootstrapSurvey;
 use crossbeam_channel::Sender;
+pub use failed_start::report_refused_flags;
 use handles::SharedHandles;
 use kuorum_api::audit::AuditLog;
 use kuorum_api::rpc;
@@ -61,7 +63,7 @@ use kuorum_lifecycle::review::Review;
 use kuorum_lifecycle::running::{departure, reconcile, standby};
 use kuorum_lifecycle::start::{self, Opened, StartParts};
 use kuorum_member::flags::{level_max, ttl_seconds_min, url_texts};
-use kuorum_member::member_state::SharedMemberState;
+use kuorum_member::member_state::{SharedMemberState, StartFailure};
 use kuorum_net::tls::MemberTls;
 use kuorum_state::watch::WatchLimits;
 use kuorum_store::mvcc::MvccLimits;
@@ -76,10 +78,17 @@ pub fn run(config: Config) -> Result<()> {
 ///
 /// # Errors
 /// One sentence that says what prevents the start, where, and what to do. Nothing on disk changes before the listeners
-/// are bound and the data directory is verified to be this member's.
+/// are bound and the data directory is verified to be this member's. A member in a pod of the Helm chart reports such
+/// an error on its URLs instead, and tries again.
 pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
-    serve(&config, options).or_else(|error| {
+    prepare_process(options);
+    let earlier_failure = failed_start::report_earlier(&config, options)?;
+
+    serve(&config, options, earlier_failure.clone()).or_else(|error| {
         restart::wait_if_under_way();
+        if !error.is::<Removed>() {
+            failed_start::retry_in_pod(&config, options, &error, earlier_failure.as_ref());
+        }
         let Removed(reason) = error.downcast()?;
         warn!(REMOVAL_TEXT, reason = reason);
         signals::report_ready();
@@ -88,15 +97,14 @@ pub fn run_with_options(config: Config, options: &Options) -> Result<()> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the clock seam: monotonic time of the process starts here")]
-fn serve(config: &Config, options: &Options) -> Result<()> {
-    prepare_process(options);
+fn serve(config: &Config, options: &Options, earlier_failure: Option<StartFailure>) -> Result<()> {
     let started = Instant::now();
-    machine::raise_open_files_max();
     metrics::calibrate_clock();
     let plugins = plugins::PluginSettings::read(config, options)?;
     let logins = logins::from_config(&config.auth.tokens)?;
     let security = load_tls(config)?;
     let member_state = SharedMemberState::new(config, options);
+    member_state.update(|state| state.start_failure = earlier_failure);
     // A running etcd has the ports.
     let listeners = (!follow::is_needed(config)?).then(|| api::bind(&config.listen, &security)).transpose()?;
     let listeners = listeners.map(|bound| bound.telling(&member_state)).transpose()?;
@@ -173,6 +181,7 @@ fn serve(config: &Config, options: &Options) -> Result<()> {
 /// Sets what must hold before any thread starts.
 fn prepare_process(options: &Options) {
     abort_on_panic();
+    machine::raise_open_files_max();
     if options.test_normal_priority {
         throttle::keep_normal_priority();
     }

@@ -14,12 +14,12 @@ use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::login::Login;
 use kuorum_client::output;
 use kuorum_client::probe::{self, Answer};
-use kuorum_diagnosis::{PodAnswer, Rollout, RolloutState};
+use kuorum_diagnosis::{FailureWatch, PodAnswer, Rollout, RolloutState};
 
 /// Holds a [`Rollout`] as JSON.
 pub(super) const VARIABLE: &str = "KUORUM_CHART_ROLLOUT";
 /// The exit code at which Kubernetes fails the job without another attempt.
-const FINAL_FAILURE: u8 = 3;
+pub(super) const FINAL_FAILURE: u8 = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the release must stay complete. The kubelet needs two probes to mark a pod as ready.
 const STABLE_MIN: Duration = Duration::from_secs(6);
@@ -40,7 +40,7 @@ pub(super) fn run(json: &str) -> ExitCode {
 }
 
 /// Polls the pods until all have been ready for [`STABLE_MIN`], and prints what it waits for. Fails after [`WAIT_MAX`],
-/// or if the release asks for a restore that did not happen.
+/// if a pod can't start, or if the release asks for a restore that did not happen.
 async fn wait(json: &str) -> Result<()> {
     let rollout: Rollout = serde_json::from_str(json).context(VARIABLE)?;
     let endpoints = rollout.pods.iter().map(|pod| pod.client_url.clone()).collect();
@@ -50,9 +50,13 @@ async fn wait(json: &str) -> Result<()> {
     let waiting = Stopwatch::start();
     let mut since_pending = Stopwatch::start();
     let mut log = PendingLog::default();
+    let mut failures = FailureWatch::default();
     while waiting.elapsed() < WAIT_MAX {
         let probes = probe::ask_all(&members, &members.endpoints).await;
         let answers: Vec<_> = probes.into_iter().map(|probe| pod_answer(probe.answer)).collect();
+        if let Some(failure) = failures.observe(&rollout, &answers, waiting.elapsed()) {
+            bail!(failure);
+        }
 
         match rollout.assess(&answers) {
             RolloutState::Complete if since_pending.elapsed() >= STABLE_MIN => {

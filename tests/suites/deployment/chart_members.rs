@@ -1,6 +1,7 @@
 //! Members as the Helm chart runs them, without Kubernetes. `make pods-test` has the real pods.
 
 use std::fs::{self, File};
+use std::time::Duration;
 
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
@@ -11,9 +12,12 @@ use kuorum_tests::plugin_command::{Printed, kuorum, run_with};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::subject::{Subject, isolated};
 use kuorum_tests::{eventually, kv};
+use serde_json::json;
 
 use crate::cluster::get;
 use crate::cluster::second_cluster::wipe;
+
+const EXITS_WITHIN: Duration = Duration::from_secs(60);
 
 async fn in_pods(size: usize) -> Cluster {
     let mut cluster = Cluster::new(&Subject::kuorum(), size, &["--auto-join"]);
@@ -171,6 +175,47 @@ async fn founders_that_wait_take_a_corrected_certificate_and_status_names_a_wron
     for member in &mut cluster.members {
         member.ready().await;
     }
+}
+
+/// Runs the chart's job for a release of one pod, which must fail for good. Returns its error.
+fn failure_of_job(pod: &Member) -> String {
+    let pods = json!([{ "name": pod.name, "client_url": pod.client_url() }]);
+    let rollout = json!({ "namespace": "shop", "checksum": "new", "pods": pods, "restores": true });
+    let printed = run_with(&[("KUORUM_CHART_ROLLOUT", &rollout.to_string())], &["version"]);
+    assert_eq!(printed.code, 3, "{printed:?}");
+    printed.err
+}
+
+#[tokio::test]
+async fn a_pod_that_cannot_start_says_why_fails_the_job_and_tries_again() {
+    let mut cluster = Cluster::new(&Subject::kuorum(), 1, &["--auto-join"]);
+    let member = &mut cluster.members[0];
+    let backups = member.home().join("mistyped");
+    member.flags.push(format!("--restore-from={}", backups.display()));
+    member.start();
+    assert_eq!(member.exited_within(EXITS_WITHIN).unwrap().code(), Some(1), "outside a pod it exits");
+
+    member.wrapper = ["env", "POD_NAME=n1", "KUORUM_POD_CHECKSUM=new"].map(Into::into).into();
+    member.start();
+    status_with(member, &[], "mistyped").await;
+    let failure = failure_of_job(member);
+    assert!(failure.contains("n1 can't start") && failure.contains("mistyped"), "{failure}");
+    assert!(member.stop().success());
+
+    *member.flags.last_mut().unwrap() = "--heartbeat-interval=60000".to_owned();
+    member.start();
+    status_with(member, &[], "--heartbeat-interval").await;
+    assert!(failure_of_job(member).contains("--heartbeat-interval"));
+    assert!(member.stop().success());
+
+    let desired = member.home().join("late-file");
+    *member.flags.last_mut().unwrap() = format!("--desired-members={}", desired.display());
+    member.start();
+    status_with(member, &[], "late-file").await;
+    fs::write(&desired, "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2").unwrap();
+    member.ready().await;
+    let status = run_with(&[], &["status", "--output=json", "--endpoints", &member.endpoint()]);
+    assert!(!status.out.contains("can't start"), "{status:?}");
 }
 
 #[tokio::test]

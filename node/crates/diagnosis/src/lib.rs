@@ -7,7 +7,7 @@
 //!   and [`assess_states`] needs nothing else. [`commits_writes`] and [`split_brain_with`] judge an endpoint's answer.
 //! - [`reported_problems`], [`open_problems`] and [`failing_plugins`] select what a member puts into its metrics and
 //!   events. [`sentence_of`] words an event.
-//! - [`Rollout`] says whether a release of the Helm chart is complete.
+//! - [`Rollout`] says whether a release of the Helm chart is complete, and [`FailureWatch`] whether it has failed.
 //! - [`ProblemCode`] names every problem. [`group_by_cause`] makes one headline of the problems that have one cause.
 //!
 //! A member describes itself in two ways. Its *report* has its figures, and needs a running server. Its *state* has its
@@ -40,6 +40,7 @@ mod remedies;
 mod reporting;
 mod restore_problems;
 mod rollout;
+mod rollout_failure;
 mod sentences;
 mod space_remedies;
 mod standby;
@@ -58,6 +59,7 @@ pub use self::quorum::commits_writes;
 pub use self::quorum_summary::NO_QUORUM_HEADLINE;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::rollout::{PodAnswer, Rollout, RolloutState, WantedPod};
+pub use self::rollout_failure::FailureWatch;
 pub use self::sentences::{PluginChangeText, sentence_of};
 pub use self::state_json::state_of;
 pub use self::states::split_brain_with;

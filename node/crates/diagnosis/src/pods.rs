@@ -5,14 +5,35 @@
 
 use kuorum_base::command::{Command, PodName};
 use kuorum_lifecycle::advice::{self, Advice, Comparison, Survivor, label};
-use kuorum_member::member_state::{MemberState, Phase};
+use kuorum_member::member_state::{MemberState, Phase, StartFailure};
 use kuorum_member::pod::{Pod, are_siblings};
+use kuorum_proto::kuorum::v1::Problem;
+use kuorum_proto::kuorum::v1::Severity::Warning;
 
+use crate::codes::{ProblemCode, problem};
 use crate::remedies::NOT_IN_BACKUPS;
 
 const GUIDE: &str = "\"Run with Helm\"";
 pub(crate) const TWO_HISTORIES: &str = "stop the clients, decide which side is right, and follow \"Two histories\" in \
     \"The Helm chart\", which keeps the data of both";
+
+pub(crate) const CORRECT_VALUE: &str = "remove that cause; for a wrong value, see \"Correct a bad value\" in \"Run with \
+    Helm\"";
+
+/// Returns the problem of a pod whose member can't start.
+pub(crate) fn describe_start_failure(failure: &StartFailure) -> Problem {
+    let retry = if failure.is_final { "" } else { "; the member tries again by itself" };
+    let text = format!("can't start: {}", failure.reason);
+    let found = problem(Warning, ProblemCode::MemberWaiting, text, format!("{CORRECT_VALUE}{retry}"));
+    found.summary("the start fails", &[&failure.reason], CORRECT_VALUE)
+}
+
+/// Names the first of these members that can't start, and its reason.
+pub(crate) fn start_failure_fact(states: &[MemberState]) -> Option<String> {
+    states
+        .iter()
+        .find_map(|state| Some(format!("{} can't start: {}", state.name, state.start_failure.as_ref()?.reason)))
+}
 
 /// Returns the state and the pod of the survivor of a lost quorum, or `None` if it does not run in a pod.
 pub(crate) fn survivor_pod<'a>(survivor: &Survivor, states: &'a [MemberState]) -> Option<(&'a MemberState, &'a Pod)> {

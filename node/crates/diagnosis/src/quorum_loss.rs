@@ -35,6 +35,16 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     }
 
     let advice = advise(&states);
+    // The problem of a member that can't start is folded into this one, so its reason must be among the facts.
+    let start_failure = pods::start_failure_fact(&states);
+    // No member offers any data, so only a start can end the outage.
+    if matches!(advice, Advice::Restore | Advice::Wait(_))
+        && states.iter().all(|state| state.data.is_none())
+        && let Some(failure) = &start_failure
+    {
+        let found = problem(Critical, ProblemCode::NoQuorum, format!("{text}; {failure}"), pods::CORRECT_VALUE);
+        return found.summary(NO_QUORUM_HEADLINE, &[failure], pods::CORRECT_VALUE);
+    }
     if matches!(advice, Advice::Moved(_)) {
         text += &format!("; the members can't find each other, since {}", stale_urls_text(&states));
     }
@@ -56,6 +66,7 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     }
 
     let (headline, [first_fact, second_fact]) = quorum_summary::situation(remedies.status, &advice, &states);
+    let first_fact = start_failure.unwrap_or(first_fact);
     let fix = quorum_summary::fix(remedies.status, &advice, &states);
     let steps_title = quorum_summary::last_resort(remedies.status, &advice, &states);
 

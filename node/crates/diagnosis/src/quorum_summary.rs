@@ -89,6 +89,9 @@ pub(crate) fn fix(status: &ClusterStatusResponse, advice: &Advice, states: &[Mem
         Advice::ChooseHistory(_) => {
             "keep all data directories, and follow \"Recover from two histories\" in the manual".to_owned()
         }
+        Advice::BringBack { .. } if states.iter().any(MemberState::only_reports_failure) => {
+            pods::CORRECT_VALUE.to_owned()
+        }
         Advice::BringBack { absent, .. } if silent.is_empty() => {
             format!("change no member yet, and wait for {}", absent.join(", "))
         }

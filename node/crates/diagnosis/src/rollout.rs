@@ -71,6 +71,11 @@ impl Rollout {
         RolloutState::Complete
     }
 
+    /// Returns true if a pod was made from the template of this release.
+    pub(crate) fn has_new_settings(&self, state: &MemberState) -> bool {
+        state.pod.as_ref().and_then(|pod| pod.checksum.as_ref()) == Some(&self.checksum)
+    }
+
     /// Says why the release still waits for the pod with this name. Returns `None` if the pod is ready.
     fn wait_reason(&self, name: &str, answer: &PodAnswer) -> Option<String> {
         let pod = PodName { namespace: Some(&self.namespace), name };
@@ -85,9 +90,12 @@ impl Rollout {
             }
         };
 
-        let checksum = state.pod.as_ref().and_then(|pod| pod.checksum.as_ref());
-        if checksum != Some(&self.checksum) {
+        if !self.has_new_settings(state) {
             return Some(format!("{name} still runs with its earlier settings; Kubernetes has not restarted it yet"));
+        }
+
+        if let Some(failure) = &state.start_failure {
+            return Some(format!("{name} can't start: {}", failure.reason));
         }
 
         let status = pod.exec(Command::Status);

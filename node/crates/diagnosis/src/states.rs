@@ -115,6 +115,10 @@ fn find_leftover_force(remedies: &Remedies<'_>, state: &MemberState) -> Option<P
 
 /// Returns a problem if the member waits instead of serving, or is in conflict with a peer.
 fn find_wait(state: &MemberState) -> Option<Problem> {
+    if let Some(failure) = &state.start_failure {
+        return Some(pods::describe_start_failure(failure));
+    }
+
     let (situation, headline) = match state.phase {
         Phase::NoData => ("runs without data, and waits to join", "running without data, and waiting to join"),
         Phase::Corrupt => ("runs with corrupt data, and waits", "not serving, because of corrupt data"),

@@ -137,8 +137,9 @@ impl Holder<'_> {
 /// Forcing the survivor drops all other members. So it is advised at once only if every voter has answered, and too few
 /// of them have usable data for a quorum.
 pub fn advise(states: &[MemberState]) -> Advice {
+    // A member that can't start may have any data, and is not about to vote. So it counts as absent.
+    let mut states: Vec<&MemberState> = states.iter().filter(|state| !state.only_reports_failure()).collect();
     // Sorting makes the advice independent of the order of the answers.
-    let mut states: Vec<&MemberState> = states.iter().collect();
     states.sort_by(|one, other| one.name.cmp(&other.name));
 
     if let Some(running) = states.iter().find(|state| state.phase == Phase::Running) {
@@ -416,6 +417,14 @@ mod tests {
         assert_eq!(check(&[first(), holder(2, 3, 2, 4)]), r#"Wait(["n1", "n2"])"#);
         assert_eq!(check(&[first(), waiting(3, Phase::Starting)]), r#"Wait(["n1", "n3"])"#);
         assert_eq!(check(&[first(), waiting(2, Phase::Running)]), r#"HasQuorum("n2")"#);
+    }
+
+    #[test]
+    fn a_member_that_cannot_start_counts_as_absent() {
+        let failure = kuorum_member::member_state::StartFailure { reason: String::new(), attempts: 1, is_final: false };
+        let failed = MemberState { start_failure: Some(failure), ..waiting(3, Phase::Starting) };
+        let advice = check(&[holder(1, 3, 2, 5), waiting(2, Phase::NoData), failed]);
+        assert_eq!(advice, r#"bring back ["n3"], or force n1"#);
     }
 
     /// One of three voters, which is listed at the host old`id` and runs at `host`.

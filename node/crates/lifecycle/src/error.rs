@@ -60,6 +60,14 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> FileError + '_ {
     move |cause| FileError { path: path.to_owned(), cause }
 }
 
+/// Returns the text of a failed start for callers that have not logged in. An error about stored data may quote keys.
+pub fn public_text(error: &anyhow::Error) -> String {
+    match fault_of(error) {
+        Some(_) => "its data or its backups are corrupt or unreadable; its log has the details".to_owned(),
+        None => files::pinned::with_names(&format!("{error:#}")).into_owned(),
+    }
+}
+
 /// Returns the fault of the stored data that an error or one of its causes shows. Returns `None` if the error says
 /// nothing about the data, as with an error in the flags.
 pub(crate) fn fault_of(error: &anyhow::Error) -> Option<Fault> {

@@ -91,6 +91,26 @@ pub struct MemberState {
     /// The state that it has restored, if the other initial members may have to agree on that state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_claim: Option<RestoreClaim>,
+    /// Set in a pod whose last start has failed. Outside pods, such a member exits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_failure: Option<StartFailure>,
+    /// Whether it neither bootstraps nor restores, because its backups have writes that the new cluster would lack.
+    #[serde(default)]
+    pub is_behind_backups: bool,
+    /// Whether it does not bootstrap, because it can't read its backup target.
+    #[serde(default)]
+    pub has_unreadable_backups: bool,
+}
+
+/// Why a member in a pod can't start.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StartFailure {
+    /// The error of the last attempt. It quotes no key.
+    pub reason: String,
+    /// How many attempts in a row have failed.
+    pub attempts: u32,
+    /// Whether the flags themselves are refused, so that the member makes no further attempt.
+    pub is_final: bool,
 }
 
 /// An initial member's offer to begin the cluster with the state that it has restored from the newest backups.
@@ -189,6 +209,12 @@ impl MemberState {
     /// Returns true if the member takes part in Raft, and reports a conflict with its peers.
     pub fn is_in_conflict(&self) -> bool {
         matches!(self.phase, Phase::NoLeader | Phase::Running) && self.wait_report.is_some()
+    }
+
+    /// Returns true if the member only reports a failed start. It may have data, and is no more use than one that is
+    /// down.
+    pub fn only_reports_failure(&self) -> bool {
+        self.start_failure.is_some() && self.phase == Phase::Starting && self.data.is_none()
     }
 
     /// Returns true if the member advertises any of these peer URLs.

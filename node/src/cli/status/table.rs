@@ -135,6 +135,7 @@ fn show_states(status: &ClusterStatusResponse) {
 fn state_row(member: &MemberStatus) -> Vec<String> {
     let state = state_of(member);
     let phase = match &state {
+        Some(state) if state.only_reports_failure() => "can't start",
         Some(state) => phase_text(state.phase),
         None if member.is_reachable => "not reported",
         None => "no answer",

@@ -151,10 +151,13 @@ impl Start<'_> {
         self.parts.state.update(|state| {
             state.phase = Phase::Starting;
             state.wait_report = None;
+            state.start_failure = None;
             state.data = Some(data.summary());
             state.has_restored = config.restore.is_some() && self.has_made_data;
             state.was_restored = data.dir.restored_from(data.identity.cluster_id).is_some();
             state.is_restore_blocked = false;
+            state.is_behind_backups = false;
+            state.has_unreadable_backups = false;
             state.peer_url_mismatch = peer_url_mismatch;
             state.standby = self.parts.options.is_standby.then(|| standby::saved(&data.dir));
             state.failed_over_from = data.dir.failed_over_from();
@@ -181,10 +184,22 @@ impl Start<'_> {
             self.log.say_with_remedy(wait_reason.headline(), &wait_reason.wait_report(&names));
         }
 
-        let public_report = wait_reason.without_backup_target().wait_report(&names);
+        let has_unreadable_backups = matches!(wait_reason, WaitReason::UnreadableBackups { .. });
         self.parts.state.update(|state| {
+            // Helm shows no member's log, so a pod publishes this error, as it does that of a failed start.
+            let publishes_error = has_unreadable_backups && state.pod.is_some();
+            let public_reason = if publishes_error { wait_reason.clone() } else { wait_reason.without_backup_target() };
             state.phase = phase;
-            state.wait_report = Some(public_report);
+            state.wait_report = Some(public_reason.wait_report(&names));
+            state.has_unreadable_backups = has_unreadable_backups;
+            state.is_behind_backups = matches!(
+                wait_reason,
+                WaitReason::OwnBackups(_) | WaitReason::StaleRestore(_) | WaitReason::OlderSource { .. }
+            );
+            // The failure of the last start must not hide what this one waits for.
+            if !needs_only_another_poll {
+                state.start_failure = None;
+            }
             state.is_restore_blocked = matches!(wait_reason, WaitReason::FormerMemberRuns { .. });
         });
 

@@ -55,6 +55,11 @@ impl StartupResponder {
         }
     }
 
+    /// Returns the responder of a member that only reports its failed start. Its peers treat it as one that is down.
+    pub fn after_failure(config: &Config) -> Self {
+        Self { answer: Mutex::new("its start has failed".to_owned()), ..Self::new(config) }
+    }
+
     /// Returns the body of the response to a poll.
     pub fn answer(&self) -> String {
         self.answer.lock().clone()

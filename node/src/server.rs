@@ -111,7 +111,7 @@ fn serve(config: &Config, options: &Options, earlier_failure: Option<StartFailur
     let audit = config.audit.as_ref().map(AuditLog::start).transpose()?;
     let mut signals = signals::watch(audit.clone())?;
     log_startup(config);
-    options.desired_members.as_deref().map(reconcile::read_desired).transpose()?;
+    reconcile::publish_desired(options, &member_state)?;
     let policies = match initial_policies::read(config, &plugins) {
         // A member that joins needs no such file. An initial member reads it again.
         Err(error) if options.auto_join => {
@@ -251,7 +251,7 @@ fn start_healing(config: &Config, options: &Options, handles: &SharedHandles) ->
         standby::start(config, &handles.local, handles.member_state.clone())?;
     }
     if options.auto_join {
-        reconcile::start(options, &handles.local)?;
+        reconcile::start(options, &handles.local, handles.member_state.clone())?;
     }
     Ok(())
 }

@@ -16,6 +16,21 @@ tests:
             exp_annotations:
               summary: "m0 does not answer"
               runbook_url: node/docs/troubleshooting.md#member-unreachable
+  - name: each desired member that is missing is named once
+    interval: 1m
+    input_series:
+      - {series: 'kuorum_problem{job="kuorum", instance="m0", code="member-missing"}', values: 2x20}
+      - {series: 'kuorum_member_missing{job="kuorum", instance="m0", member="m2"}', values: 1x20}
+      - {series: 'kuorum_member_missing{job="kuorum", instance="m1", member="m2"}', values: 1x20}
+      - {series: 'kuorum_member_missing{job="kuorum", instance="m0", member="m1"}', values: 1x3 0x17}
+    alert_rule_test:
+      - alertname: KuorumMemberMissing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: kuorum, member: m2, severity: warning}
+            exp_annotations:
+              summary: "m2 is listed in --desired-members, but has no vote in the cluster"
+              runbook_url: node/docs/troubleshooting.md#member-missing
   - name: a member without a leader
     interval: 1m
     input_series:

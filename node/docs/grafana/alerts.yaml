@@ -375,6 +375,15 @@ groups:
         annotations:
           summary: "A member runs, but waits: kuorum status says why"
           runbook_url: node/docs/troubleshooting.md#member-waiting
+      - alert: KuorumMemberMissing
+        # The second part has no name for the member. It acts should the first metric be dropped.
+        expr: max without (instance, pod) (kuorum_member_missing) > 0 or ignoring (member, code) max without (instance, pod) (kuorum_problem{code="member-missing"}) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ or $labels.member "A member" }} is listed in --desired-members, but has no vote in the cluster'
+          runbook_url: node/docs/troubleshooting.md#member-missing
       - alert: KuorumTwoVoters
         expr: max without (instance, pod) (kuorum_problem{code="two-voters"}) > 1
         for: 15m

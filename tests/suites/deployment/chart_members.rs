@@ -215,6 +215,7 @@ async fn a_pod_that_cannot_start_says_why_fails_the_job_and_tries_again() {
     fs::write(&desired, "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2").unwrap();
     member.ready().await;
     let status = run_with(&[], &["status", "--output=json", "--endpoints", &member.endpoint()]);
+    assert!(status.code == 1 && status.out.contains("member-missing"), "{status:?}");
     assert!(!status.out.contains("can't start"), "{status:?}");
 }
 

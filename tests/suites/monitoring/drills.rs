@@ -56,6 +56,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("moved", moved().boxed_local()),
         ("waiting", waiting_member().boxed_local()),
         ("two-voters", two_voters().boxed_local()),
+        ("missing", missing_members().boxed_local()),
         ("standby", standby().boxed_local()),
         ("stranger", stranger().boxed_local()),
         ("revisions", revisions().boxed_local()),
@@ -183,6 +184,32 @@ async fn two_voters() {
     let third = site.cluster.joining(&Subject::kuorum(), &["--auto-join"]);
     site.cluster.members[third].start();
     site.recovers().await;
+}
+
+async fn missing_members() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("members");
+    let flags = ["--auto-join", &format!("--desired-members={}", file.display())];
+    let desire = |members: &[Member]| {
+        let entries = members.iter().map(|member| format!("{}={}\n", member.name, member.peer_url()));
+        fs::write(&file, String::from_iter(entries)).unwrap();
+    };
+    let cluster = Cluster::new(&Subject::kuorum(), 1, &flags);
+    desire(&cluster.members);
+    let mut site = Site::of(cluster).start().await;
+
+    fs::write(&file, "n1").unwrap();
+    says(&site.sees(&["reload-failed"]).await, "--desired-members");
+
+    for _ in 0..2 {
+        site.cluster.joining(&Subject::kuorum(), &flags);
+    }
+    desire(&site.cluster.members);
+    let problem = site.sees(&["member-missing"]).await;
+    assert_eq!(problem["member"], "n2");
+    says(&problem["advice"], &site.cluster.members[1].peer_url());
+    site.cluster.members[1..].iter_mut().for_each(Member::start);
+    says(&site.recovers().await["events"], "member-missing began on n3");
 }
 
 async fn standby() {

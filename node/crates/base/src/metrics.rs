@@ -60,6 +60,8 @@ pub struct Metrics {
     alarms: Mutex<BTreeSet<(String, &'static str)>>,
     // A lock, since any I/O worker may assess the cluster.
     failing: Mutex<BTreeSet<FailingPlugin>>,
+    /// The desired members that were last exported as missing.
+    missing_members: Mutex<BTreeSet<String>>,
     client_buffer: OnceLock<ClientBufferMetrics>,
     client_limits: OnceLock<ClientLimitMetrics>,
     watch_lag: OnceLock<WatchLagMetrics>,
@@ -176,6 +178,7 @@ impl Metrics {
             latencies: Latencies::default(),
             alarms: Mutex::default(),
             failing: Mutex::default(),
+            missing_members: Mutex::default(),
             client_buffer: OnceLock::new(),
             client_limits: OnceLock::new(),
             watch_lag: OnceLock::new(),
@@ -301,6 +304,17 @@ impl Metrics {
             self.registrar.labelled_gauge("etcd_debugging_server_alarms", help, labels).set(value);
         }
         exported.extend(raised);
+    }
+
+    /// Exports 1 for each of these desired members, and 0 for each that is no longer missing.
+    pub fn set_missing_members(&self, missing: BTreeSet<String>) {
+        let mut exported = self.missing_members.lock();
+        for name in exported.union(&missing) {
+            let help = "1 while this member of --desired-members is missing from the cluster, or has no vote, else 0.";
+            let gauge = self.registrar.labelled_gauge("kuorum_member_missing", help, [("member", name.as_str())]);
+            gauge.set(if missing.contains(name) { 1.0 } else { 0.0 });
+        }
+        *exported = missing;
     }
 
     pub fn set_failing_plugins(&self, failing: BTreeSet<FailingPlugin>) {

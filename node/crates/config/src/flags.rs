@@ -370,7 +370,7 @@ const AUTO_JOIN: &[Flag] = &[
         of them report that they have no data either. After SIGTERM, it keeps serving while the quorum needs it."),
     works("desired-members", Text, "", "With --auto-join, a file that lists the members that should stay, in the \
         format of --initial-cluster. The leader reads it every second. It removes a member that the file does not \
-        list, once that member is down or is shutting down."),
+        list, once that member is down or is shutting down. `kuorum status` warns of a listed member that is missing."),
 ];
 
 /// A cluster in more than one place.

@@ -30,6 +30,7 @@ enum Reach {
 const CAUSES: &[(ProblemCode, Reach, &[ProblemCode])] = &[
     // The advice to start, rebuild or replace a member is wrong until one side is chosen.
     (SplitBrain, Cluster, &[Diverged, MemberUnreachable, MemberWaiting, PeerBlocked, BackupShared, BackupAhead]),
+    (SplitBrain, Cluster, &[MemberMissing]),
     (NoQuorum, Cluster, &[MemberUnreachable, MemberWaiting, MemberStalled, RunsEtcd, PeerUrl, PeerBlocked]),
     (NoQuorum, Cluster, &[NoLeader, Lag, BackupBehind]),
     (NoLeader, Cluster, &[MemberUnreachable, MemberStalled, Lag, BackupBehind]),
@@ -41,12 +42,15 @@ const CAUSES: &[(ProblemCode, Reach, &[ProblemCode])] = &[
     (AlarmCorrupt, Member, &[MemberWaiting, MemberStalled, Lag]),
     (DataCorrupt, Member, &[MemberStalled, Lag]),
     (CertificateExpired, Member, &[MemberUnreachable, PeerBlocked]),
-    (MemberWaiting, Member, &[MemberUnreachable, MemberStalled, PeerBlocked, Lag, StandbyLag]),
+    (MemberWaiting, Member, &[MemberUnreachable, MemberMissing, MemberStalled, PeerBlocked, Lag, StandbyLag]),
     (PeerUrl, Member, &[MemberUnreachable, PeerBlocked]),
     (MemberUnreachable, Member, &[MemberStalled, PeerBlocked, Lag, StandbyLag, LeaderPriority]),
     (DiskHung, Member, &[MemberStalled, Lag, WatchLag, StandbyLag, LeaderPriority]),
     (SlowDisk, Member, &[MemberStalled, Lag, StandbyLag]),
-    (MemberStalled, Member, &[Lag, StandbyLag, LeaderPriority]),
+    (MemberStalled, Member, &[MemberMissing, Lag, StandbyLag, LeaderPriority]),
+    // A learner is promoted once it has caught up.
+    (Lag, Member, &[MemberMissing]),
+    (MemberMissing, Cluster, &[TwoVoters, EvenVoters]),
     (StandbyVotes, Cluster, &[EvenVoters]),
     (BackupFailed, Cluster, &[BackupLost, BackupTail, BackupBehind, BackupOld, BackupUnverified, Plugin]),
     (BackupFailed, Cluster, &[NoBackupYet, BackupGap, BackupUndeleted]),

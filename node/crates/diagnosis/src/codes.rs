@@ -58,6 +58,7 @@ problem_codes! {
     PeerBlocked = "peer-blocked", Warning;
     PeerUrl = "peer-url", Warning;
     MemberWaiting = "member-waiting", Warning;
+    MemberMissing = "member-missing", Warning;
     TwoVoters = "two-voters", Warning;
     EvenVoters = "even-voters", Warning;
     StandbyLag = "standby-lag", Warning;

@@ -25,6 +25,7 @@ mod backup_targets;
 mod causes;
 mod certificate_problems;
 mod codes;
+mod desired_members;
 mod disk_problems;
 mod groups;
 mod leader_priority;

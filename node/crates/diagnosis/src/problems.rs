@@ -18,8 +18,8 @@ use crate::quorum::{any_member_serves_reads, has_quorum, voters};
 use crate::remedies::Remedies;
 use crate::state_json::{state_of, states_of};
 use crate::{
-    alarm_problems, backup_lag, backup_problems, leader_priority, member_problems, quorum_loss, restore_problems,
-    standby, states,
+    alarm_problems, backup_lag, backup_problems, desired_members, leader_priority, member_problems, quorum_loss,
+    restore_problems, standby, states,
 };
 
 /// Returns all problems of a status, the worst first.
@@ -56,6 +56,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, endpoint: &str, outsiders: &[
         problems.extend(states::find_diverged_revisions(remedies));
     }
 
+    problems.extend(desired_members::find(remedies.status));
     problems.extend(find_even_voters(remedies));
     problems.extend(leader_priority::find(remedies));
     problems.extend(leader_priority::find_unknown_name(status));

@@ -99,9 +99,9 @@ fn serving_name(status: &ClusterStatusResponse) -> &str {
     status.members.iter().find(|member| member.id == status.member_id).map_or("", |own| &own.name)
 }
 
-/// Returns true if the member with this name has sent no report.
+/// Returns true if no member with this name has sent a report. A desired member may not be in the member list at all.
 fn is_silent(status: &ClusterStatusResponse, name: &str) -> bool {
-    status.members.iter().any(|member| member.name == name && member.report.is_none())
+    !status.members.iter().any(|member| member.name == name && member.report.is_some())
 }
 
 #[cfg(test)]

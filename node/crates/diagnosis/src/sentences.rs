@@ -119,6 +119,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::PeerBlocked => ("accepts no connection from a peer", "is no longer reported as blocked for a peer"),
         Code::PeerUrl => ("has other peer URLs than the member list", "is no longer reported with other peer URLs"),
         Code::MemberWaiting => ("runs, but waits and does not serve", "no longer waits"),
+        Code::MemberMissing => ("is desired, but has no vote in the cluster", "is no longer reported as missing"),
         Code::TwoVoters => ("sees that the cluster has only two voters", "no longer warns of two voters"),
         Code::EvenVoters => ("sees an even number of voters", "no longer warns of an even number of voters"),
         Code::StandbyLag => ("is a standby that lags", "is no longer reported as a standby that lags"),
@@ -136,9 +137,10 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::CertificateExpiring => {
             ("has a certificate that expires soon", "no longer reports a certificate that expires soon")
         }
-        Code::ReloadFailed => {
-            ("can't reload a TLS file or its credentials file", "no longer reports a file that it can't reload")
-        }
+        Code::ReloadFailed => (
+            "can't reload a TLS file, its credentials or its desired members",
+            "no longer reports a file that it can't reload",
+        ),
         Code::BackupFailed => ("fails to take its backups", "no longer reports failed backups"),
         Code::BackupLost => ("has lost backups", "no longer reports lost backups"),
         Code::BackupDeletion => ("holds a mass deletion of backups", "no longer holds a mass deletion of backups"),

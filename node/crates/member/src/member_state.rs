@@ -91,6 +91,12 @@ pub struct MemberState {
     /// The state that it has restored, if the other initial members may have to agree on that state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_claim: Option<RestoreClaim>,
+    /// The members that its file of `--desired-members` listed when it was last valid. Empty without that flag.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub desired_members: Vec<DesiredMember>,
+    /// Why that file can't be used now. Only the member's report has this, which needs a login.
+    #[serde(skip)]
+    pub desired_members_error: Option<String>,
     /// Set in a pod whose last start has failed. Outside pods, such a member exits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_failure: Option<StartFailure>,
@@ -100,6 +106,20 @@ pub struct MemberState {
     /// Whether it does not bootstrap, because it can't read its backup target.
     #[serde(default)]
     pub has_unreadable_backups: bool,
+}
+
+/// An entry in the file of `--desired-members`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DesiredMember {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+}
+
+impl DesiredMember {
+    /// Returns true if this entry lists the member with this name and these peer URLs. Either of them is enough.
+    pub fn lists(&self, name: &str, peer_urls: &[String]) -> bool {
+        self.name == name || self.peer_urls.iter().any(|url| peer_urls.contains(url))
+    }
 }
 
 /// Why a member in a pod can't start.

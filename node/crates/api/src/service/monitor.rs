@@ -423,7 +423,9 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
 
 fn reload_failures(node: &Node) -> Vec<String> {
     let tls = &node.own.tls;
-    let refusals = [tls.clients.refusal(), tls.peers.refusal(), node.monitor.credentials_refusal.lock().clone()];
+    let credentials = node.monitor.credentials_refusal.lock().clone();
+    let desired_members = node.own.state.get().desired_members_error;
+    let refusals = [tls.clients.refusal(), tls.peers.refusal(), credentials, desired_members];
     let mut failures = Vec::from_iter(refusals.into_iter().flatten());
     // Both ports may use the same files.
     failures.dedup();

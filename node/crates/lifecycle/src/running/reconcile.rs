@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use kuorum_base::files::named;
 use kuorum_base::{info, warn};
-use kuorum_config::{Config, Options, Url};
+use kuorum_config::{Config, Options};
+use kuorum_member::flags::url_texts;
+use kuorum_member::member_state::{DesiredMember, SharedMemberState};
 use kuorum_proto::etcdserverpb::AlarmType;
 use kuorum_state::cluster::Member;
 use kuorum_state::refusal::Refusal;
@@ -31,6 +33,8 @@ const TICK: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two attempts to stop. It is random, so that one of several members gets to go first.
 const EXIT_PAUSE_MS: std::ops::Range<u64> = 200..2_000;
+/// How many desired members the member's state lists. A cluster has at most a few.
+const PUBLISHED_MEMBERS_MAX: usize = 32;
 
 /// Why the members are not those of `--desired-members`.
 #[derive(Debug)]
@@ -80,18 +84,21 @@ impl fmt::Display for DesiredError {
 impl std::error::Error for DesiredError {}
 
 /// Starts the auto-join thread, which runs until this member is removed.
-pub fn start(options: &Options, node: &Arc<LocalNode>) -> std::io::Result<()> {
+pub fn start(options: &Options, node: &Arc<LocalNode>, state: SharedMemberState) -> std::io::Result<()> {
     let options = options.clone();
     let node = Arc::clone(node);
-    std::thread::Builder::new().name("auto-join".into()).spawn(move || run(&node, &options))?;
+    std::thread::Builder::new().name("auto-join".into()).spawn(move || run(&node, &options, &state))?;
     Ok(())
 }
 
-fn run(node: &Arc<LocalNode>, options: &Options) {
+fn run(node: &Arc<LocalNode>, options: &Options, state: &SharedMemberState) {
     let mut log = WaitLog::default();
     let mut learners = UnlistedLearners::default();
     while !node.handles.members.was_removed(node.id()) {
         follow_alarm(node);
+        if let Err(error) = publish_desired(options, state) {
+            state.update(|state| state.desired_members_error = Some(error.to_string()));
+        }
         reconcile(node, options, &mut learners, &mut log);
         std::thread::sleep(TICK);
     }
@@ -144,15 +151,28 @@ async fn promote_self(Session { node, calls }: Session) -> Result<(), Refusal> {
     calls.promote(node.id()).await
 }
 
+/// Reads the file of `--desired-members` into the member's state, so that `kuorum status` can name those that are
+/// missing. After an error the state keeps the earlier list.
+pub fn publish_desired(options: &Options, state: &SharedMemberState) -> Result<(), DesiredError> {
+    let Some(path) = &options.desired_members else { return Ok(()) };
+    let mut desired = read_desired(path)?;
+    desired.truncate(PUBLISHED_MEMBERS_MAX);
+    state.update(|state| {
+        state.desired_members = desired;
+        state.desired_members_error = None;
+    });
+    Ok(())
+}
+
 /// Reads the names and peer URLs in the file of `--desired-members`. A file without members is an error.
-pub fn read_desired(path: &Path) -> Result<Vec<(String, Vec<Url>)>, DesiredError> {
+fn read_desired(path: &Path) -> Result<Vec<DesiredMember>, DesiredError> {
     let failure = |reason: String| DesiredError::File { path: path.to_owned(), reason };
     let text = named::read_text(path).map_err(|error| failure(error.to_string()))?;
     let members = kuorum_config::member_list(&text).map_err(|error| failure(error.to_string()))?;
     if members.is_empty() {
         return Err(failure("the file lists no member: write NAME=PEER_URL for each member".to_owned()));
     }
-    Ok(members)
+    Ok(members.into_iter().map(|(name, urls)| DesiredMember { name, peer_urls: url_texts(&urls) }).collect())
 }
 
 /// Returns whether the file of `--desired-members` lists this member, by its name or by a peer URL. A file that can't
@@ -161,14 +181,13 @@ pub(crate) fn is_desired(config: &Config, options: &Options) -> bool {
     let Some(path) = &options.desired_members else { return false };
     let Ok(desired) = read_desired(path) else { return false };
 
-    let own_urls = &config.cluster.advertise_peer_urls;
-    desired.iter().any(|(name, urls)| *name == config.member.name || urls.iter().any(|url| own_urls.contains(url)))
+    let own_urls = url_texts(&config.cluster.advertise_peer_urls);
+    desired.iter().any(|entry| entry.lists(&config.member.name, &own_urls))
 }
 
 /// Returns whether the desired members include `member`, by its name or by a peer URL.
-fn is_listed(member: &Member, desired: &[(String, Vec<Url>)]) -> bool {
-    let is_members_url = |url: &Url| member.peer_urls.iter().any(|text| text == url.text());
-    desired.iter().any(|(name, urls)| *name == member.name || urls.iter().any(is_members_url))
+fn is_listed(member: &Member, desired: &[DesiredMember]) -> bool {
+    desired.iter().any(|entry| entry.lists(&member.name, &member.peer_urls))
 }
 
 /// Removes at most one member that the file at `path` does not list, and that is down or stopping. The error says why

@@ -182,4 +182,7 @@ pub(super) fn export(problems: &[&Problem]) {
         let severities = problems.iter().filter(|problem| problem.code == code).map(|problem| problem.severity);
         metrics::get().set_problem(code, severities.max().unwrap_or(0));
     }
+
+    let missing = problems.iter().filter(|problem| ProblemCode::of(problem) == Some(ProblemCode::MemberMissing));
+    metrics::get().set_missing_members(missing.map(|problem| problem.member.clone()).collect());
 }

@@ -25,7 +25,7 @@ Plugins can also define counters, gauges and histograms of their own, which are 
 
 /// The sections of the page. A metric belongs to the first one that has a prefix of its name.
 const SECTIONS: [(&str, &[&str]); 11] = [
-    ("Health", &["kuorum_problem", "kuorum_certificate_", "kuorum_standby_", "kuorum_leader_"]),
+    ("Health", &["kuorum_problem", "kuorum_certificate_", "kuorum_standby_", "kuorum_leader_", "kuorum_member_"]),
     ("Server and Raft", &["etcd_server_", "etcd_cluster_", "etcd_debugging_server_", "etcd_debugging_auth_"]),
     ("Store, watches and leases", &["etcd_mvcc_", "etcd_debugging_mvcc_", "etcd_debugging_lease_", "kuorum_etcd_"]),
     ("Disk and WAL", &["etcd_disk_", "kuorum_disk_"]),
@@ -66,6 +66,7 @@ fn full_scrape() -> String {
     metrics.set_standby_lag(0.0);
     metrics.count_priority_transfer();
     metrics.set_problem("a", 0);
+    metrics.set_missing_members(["a".to_owned()].into());
     metrics.set_failing_plugins(
         [crate::metrics::FailingPlugin { plugin: "a".into(), kind: "a".into(), error: "a".into() }].into(),
     );

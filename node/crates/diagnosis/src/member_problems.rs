@@ -14,7 +14,7 @@ use crate::disk_problems::WAL_WAIT_MS_MAX;
 use crate::quorum::any_member_serves_reads;
 use crate::remedies::{Remedies, check_disk_advice};
 use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent, usage_fact};
-use crate::state_json::states_of;
+use crate::state_json::{state_of, states_of};
 use crate::{
     alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, standby, states,
 };
@@ -27,6 +27,9 @@ const WATCH_LAG_MS_MAX: u64 = 3_000;
 const CONNECTIONS_PERCENT_MAX: u64 = 80;
 /// The time after a start within which members connect to each other.
 pub(crate) const CONNECT_MS_MAX: u64 = 10_000;
+/// The time after a pod's start in which its name may still lead to its former address. CoreDNS and a node's DNS cache
+/// each keep a record for 30 s.
+const POD_DNS_MS_MAX: u64 = 90_000;
 
 /// Returns all problems of one member. `state` is that member's state, if it has reported one.
 pub(crate) fn find(remedies: &Remedies<'_>, member: &MemberStatus, state: Option<&MemberState>) -> Vec<Problem> {
@@ -222,7 +225,7 @@ fn find_unreached_peers(status: &ClusterStatusResponse, report: &MemberReport) -
         let Some(peer_report) = &peer.report else { continue };
 
         let had_time_to_connect = peer_report.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX;
-        if had_time_to_connect && report.unconnected.contains(&peer.id) {
+        if had_time_to_connect && !is_new_pod(peer) && report.unconnected.contains(&peer.id) {
             let text = format!("does not reach {0}, although {0} is running", peer.name);
             let advice = format!("check its network to {}", peer.peer_urls.join(","));
             let fact = format!("no connection to {}, which is running", peer.name);
@@ -233,8 +236,18 @@ fn find_unreached_peers(status: &ClusterStatusResponse, report: &MemberReport) -
     problems
 }
 
+/// Returns true if a member's pod has started so recently that its peers may not find it in DNS yet.
+fn is_new_pod(member: &MemberStatus) -> bool {
+    let has_just_started = member.report.as_ref().is_some_and(|report| report.uptime_ms < POD_DNS_MS_MAX);
+    has_just_started && state_of(member).is_some_and(|state| state.pod.is_some())
+}
+
 /// Returns a warning if peers can't open a connection to this member. Only their reports show that.
 fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus) -> Option<Problem> {
+    if is_new_pod(member) {
+        return None;
+    }
+
     let mut callers = Vec::new();
     let mut errors = Vec::new();
     for peer in &status.members {

@@ -381,6 +381,22 @@ mod tests {
     }
 
     #[test]
+    fn a_pod_that_its_peers_cannot_dial_is_reported_once_dns_has_had_its_time() {
+        let after = |uptime_ms| {
+            check(|status| {
+                let pod = Some(kuorum_member::pod::Pod::default());
+                status.members[2].state_json =
+                    MemberState { phase: Phase::Running, pod, ..Default::default() }.to_json();
+                status.members[2].report.as_mut().unwrap().uptime_ms = uptime_ms;
+                second(status)
+                    .blocked_peers
+                    .push(kuorum_proto::kuorum::v1::BlockedPeer { id: 3, ..Default::default() });
+            })
+        };
+        assert_eq!([30_000, 90_000].map(after), ["", "Warning peer-blocked n3"]);
+    }
+
+    #[test]
     fn a_copy_is_as_severe_as_what_the_cluster_may_lack() {
         let with_copy = |coverage| {
             let copy = SetAsideCopy { path: "/a".into(), reason: String::new(), revision: None, coverage };

@@ -12,6 +12,7 @@ pub mod backup;
 mod check;
 mod console;
 mod help_layout;
+mod job_login;
 mod manual;
 pub mod member;
 mod mistyped;
@@ -114,6 +115,9 @@ pub fn run(arguments: &[OsString], environment: impl Iterator<Item = (String, St
     let name = first.to_str().filter(|name| !name.starts_with('-') && mistyped::resembles_command(name))?;
     if let Ok(json) = std::env::var(rollout::VARIABLE) {
         return Some(rollout::run(&json));
+    }
+    if let Some(code) = job_login::check() {
+        return Some(code);
     }
     Some(run_command(name, rest.iter().cloned(), environment))
 }

@@ -88,6 +88,7 @@ tolerations: []
 # By default members prefer different nodes.
 affinity: {}
 
+# For the members. A job requests 20m of CPU and 64Mi, and is limited to 250m and 128Mi.
 resources:
   requests:
     cpu: 100m

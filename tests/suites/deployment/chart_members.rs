@@ -246,6 +246,17 @@ async fn a_command_logs_in_by_flags_and_saves_a_snapshot_to_a_pipe() {
     assert!(show(&["--user="]).refusal().contains("--user"));
     assert_eq!([show(&["--user", "root:secret"]).code, show(&["--user=root", "--password=secret"]).code], [0, 0]);
 
+    // A job of the chart gives up at once, with the chart's advice.
+    let url = member.client_url();
+    let job = |user: &[(&str, &str)]| {
+        let chart = [("KUORUM_ENDPOINTS", url.as_str()), ("KUORUM_CHART_LOGIN_ADVICE", "Correct the Secret")];
+        run_with(&[&chart, user].concat(), &["quota", "show"])
+    };
+    for refused in [job(&[("KUORUM_USER", "root:old")]), job(&[])] {
+        assert!(refused.code == 3 && refused.err.contains("Correct the Secret"), "{refused:?}");
+    }
+    assert_eq!(job(&[("KUORUM_USER", "root:secret")]).code, 0);
+
     let (password, snapshot) = (member.home().join("password"), member.home().join("snapshot.db"));
     fs::write(&password, "\u{feff}secret\r\n").unwrap();
     let mut save = isolated(&member.subject.binary);

@@ -115,10 +115,22 @@ impl Login {
     }
 }
 
+/// The cluster does not accept a user's name with the password.
+#[derive(Debug)]
+pub struct WrongPassword(String);
+
+impl fmt::Display for WrongPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for WrongPassword {}
+
 /// Adds the next step to the error of a login with a wrong name or password. `source` is their flag or variable.
 fn with_password_advice(error: anyhow::Error, source: &str) -> anyhow::Error {
     if error.downcast_ref::<LoginError>().is_some_and(|error| error.is_wrong_password) {
-        return anyhow!("{error}; check the user name and the password of {source}");
+        return WrongPassword(format!("{error}; check the user name and the password of {source}")).into();
     }
     error
 }

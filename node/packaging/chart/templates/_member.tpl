@@ -95,6 +95,7 @@ spec:
   {{- end }}
   containers:
     - {{- include "kuorum.container" . | nindent 6 }}
+      resources: {{ toJson .Values.resources }}
       args: {{- include "kuorum.args" . | nindent 8 }}
       envFrom:
         {{- /* The last source of a variable wins, so these can't undo the chart's. */}}

@@ -7,7 +7,8 @@ nameOverride: ""
 replicas: 3
 # For `helm template` and Argo CD: the replicas of a release that was installed by a chart in which they could not change.
 legacyReplicas: 3
-# Lets `helm upgrade` restart the pods although one is not ready.
+# Lets one `helm upgrade` restart the pods although one is not ready: that with this Helm revision, which the refusal prints. `true`
+# counts only for the upgrade that changes the value to it.
 upgradeUnready: false
 # How long a member may put off its stop while the quorum needs it. Then it is killed, and the cluster has no quorum until a
 # member returns. But a dead node holds its pod as long, and Karpenter ignores the disruption budget for this long before a node's

@@ -260,6 +260,56 @@ class ChartTest(unittest.TestCase):
         self.assertEqual(pod["metadata"]["labels"]["azure.workload.identity/use"], "true")
         self.assertRaisesRegex(Refused, "annotate the one", self.pod, values | {"serviceAccountName": "own"})
 
+    def test_jobs_take_no_share_of_a_member_and_give_up_on_a_refused_login(self) -> None:
+        resources = {"requests": {"cpu": "1", "memory": "2Gi"}, "limits": {"memory": "2Gi"}}
+        values = {"resources": resources, "backup": {"to": "s3://b/p"}, "restore": {"from": "s3://b/p"}, "auth": {"rootSecret": "root"}}
+        self.assertEqual(self.pod(values)["spec"]["containers"][0]["resources"], resources)
+        objects = self.upgrade([], values | {"extraArgs": ["--log-level=warn"]})
+        jobs = {found["metadata"]["name"]: found["spec"] for found in objects if found["kind"] == "Job"}
+        self.assertEqual(len(jobs), 3)
+        for job in jobs.values():
+            self.assertEqual(job["template"]["spec"]["containers"][0]["resources"]["limits"], {"cpu": "250m", "memory": "128Mi"})
+            self.assertEqual(job["podFailurePolicy"]["rules"][0]["onExitCodes"]["values"], [3])
+        self.assertRegex(json.dumps(jobs["shop-kuorum-backup"]), "LOGIN_ADVICE.*A restore brings back the users.*the Secret root")
+
+    def test_unbound_claims_of_another_class_or_size_are_refused_without_a_statefulset(self) -> None:
+        def claim(number: int, *, names_class: bool = True, **spec: str) -> Object:
+            metadata: Object = {"name": f"data-shop-kuorum-{number}", "annotations": {"kuorum/initial-cluster": "a"}}
+            metadata["managedFields"] = [{"fieldsV1": {"f:spec": {"f:storageClassName": {}} if names_class else {}}}]
+            wanted = {"storageClassName": "fast", "resources": {"requests": {"storage": "8Gi"}}}
+            return {"kind": "PersistentVolumeClaim", "metadata": metadata, "spec": wanted | spec}
+
+        claims = [claim(0, volumeName="has-data"), claim(1), claim(3)]
+        for storage in [{"className": "other"}, {}, {"className": "fast", "size": "9Gi"}]:
+            command = "(?m)kubectl delete -n default pvc/data-shop-kuorum-1$"
+            self.assertRaisesRegex(Refused, command, self.upgrade, claims, {"storage": storage})
+        self.upgrade(claims, {"storage": {"className": "fast", "size": "8192Mi"}})
+        self.upgrade([claim(1, names_class=False)], {})
+
+    def test_a_size_that_a_rollback_has_brought_back_is_refused_with_the_present_one(self) -> None:
+        claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "data-shop-kuorum-0"}, "spec": {"volumeName": "a"}}
+        existing = [*self.install({"storage": {"size": "10Gi"}}), claim]
+        self.assertRaisesRegex(Refused, "--set storage.size=10Gi", self.upgrade, existing, {})
+        self.assertRaisesRegex(Refused, "enlarge each claim", self.upgrade, existing, {"storage": {"size": "1Ti"}})
+
+    def test_a_pod_that_is_not_ready_is_passed_over_in_one_upgrade_only(self) -> None:
+        def upgrade(before: object, after: object) -> None:
+            (found,) = self.install({"upgradeUnready": before})
+            self.upgrade([found | {"status": {"readyReplicas": 2}}], {"upgradeUnready": after, "podLabels": {"a": "b"}})
+
+        # `helm template` renders the revision 1.
+        for values in [(False, True), (True, 1)]:
+            upgrade(*values)
+        for refused in [(False, False), (True, True), (7, 7)]:
+            self.assertRaisesRegex(Refused, "not ready.*--set upgradeUnready=1,", upgrade, *refused)
+
+    def test_a_restore_onto_the_claims_of_an_uninstalled_release_names_them(self) -> None:
+        formed = {"kind": "ConfigMap", "metadata": {"name": "shop-kuorum-formed"}}
+        claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "data-shop-kuorum-0"}, "spec": {"volumeName": "a"}}
+        values = {"restore": {"from": "s3://b/p"}}
+        self.assertRaisesRegex(Refused, "data of an earlier cluster.*Rehearse a restore", self.upgrade, [formed, claim], values)
+        self.assertRaisesRegex(Refused, "set the value back", self.upgrade, [formed, claim, *self.install({})], values)
+
     def test_openshift_chooses_the_ids_of_members_and_jobs(self) -> None:
         ids = dict.fromkeys(["runAsUser", "runAsGroup", "fsGroup"])
         values = {"podSecurityContext": ids, "backup": {"claim": "backups"}}

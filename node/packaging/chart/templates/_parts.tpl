@@ -51,6 +51,12 @@ app.kubernetes.io/component: member
 {{- compact $claims | toJson }}
 {{- end }}
 
+{{/* A storage size in bytes. Kubernetes may return a size in another unit than it was given. */}}
+{{- define "kuorum.bytes" -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 "m" 1e-3 }}
+{{- mulf (regexFind "^[0-9.]+" .) (get $units (regexFind "[a-zA-Z]*$" .)) | int64 }}
+{{- end }}
+
 {{/* The members that the volumes were made for. A claim outlives the correction of a bad install, so it is asked last. */}}
 {{- define "kuorum.claimedMembers" -}}
 {{- $name := include "kuorum.name" . }}

@@ -63,6 +63,9 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 
 {{- if and $isFormed $restore }}
 {{- $earlier := lookup "v1" "ConfigMap" $namespace (printf "%s-restore" $name) }}
+{{- if not (or $set $earlier) }}
+{{- fail (printf "restore: nothing would be restored, because the claims data-%s-N still have the data of an earlier cluster of this name. To serve that data, pass --set restore=null. To restore beside it, use another release name. If it was only a rehearsal, end that first: see \"Rehearse a restore\" in \"Run with Helm\"" $name) }}
+{{- end }}
 {{- $variables := pick (dig "data" dict $earlier) "ETCD_RESTORE_FROM" "ETCD_RESTORE_SETTINGS" "ETCD_RESTORE_REVISION" "ETCD_RESTORE_TIME" "ETCD_RESTORE_CLUSTER" "ETCD_RESTORE_IDENTITY" }}
 {{- $plugins := dig "activate" list $restore | compact | join "," }}
 {{- if or (not (deepEqual $variables (include "kuorum.restoreVariables" . | fromYaml))) (and $plugins (ne $plugins (dig "metadata" "annotations" "kuorum/activate" $plugins $earlier))) }}
@@ -84,9 +87,11 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 {{- end }}
 {{- end }}
 
+{{- $bytes := include "kuorum.bytes" .Values.storage.size | int64 }}
+{{- $class := default "" .Values.storage.className }}
 {{- with dig "spec" "volumeClaimTemplates" list $set | first }}
 {{- $size := dig "metadata" "annotations" "kuorum/storage-size" $.Values.storage.size $set }}
-{{- if or (ne $size $.Values.storage.size) (ne (dig "spec" "storageClassName" "" .) (default "" $.Values.storage.className)) }}
+{{- if or (ne $size $.Values.storage.size) (ne (dig "spec" "storageClassName" "" .) $class) }}
 {{- $unbound := list }}
 {{- range $claims }}
 {{- $unbound = append $unbound (ternary (printf "pvc/%s" .metadata.name) "" (empty .spec.volumeName)) | compact }}
@@ -94,8 +99,34 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 {{- if eq (len $unbound) (len $claims) }}
 {{- fail (printf "storage: Kubernetes can't change the claims. None has got a volume, so none has data. Run this, and upgrade again: kubectl delete -n %s statefulset/%s %s" $namespace $name (join " " $unbound)) }}
 {{- end }}
+{{- if lt $bytes (include "kuorum.bytes" $size | int64) }}
+{{- fail (printf "storage: the StatefulSet has the size %s, and claims can't shrink to %s. A `helm rollback` may have brought the old value back. Upgrade again with --set storage.size=%s" $size $.Values.storage.size $size) }}
+{{- end }}
 {{- fail (printf "storage: Kubernetes can't change the size or the class in a StatefulSet, and existing claims keep theirs. For a larger size, enlarge each claim data-%s-N. Then run this, which leaves the pods running, and upgrade again: kubectl delete -n %s statefulset %s --cascade=orphan" $name $namespace $name) }}
 {{- end }}
+{{- end }}
+
+{{- /* The claims of a failed install outlive its StatefulSet. The next pods would reuse them, and wait for the same volumes again. */}}
+{{- $stale := list }}
+{{- range $claims }}
+{{- $claimedClass := dig "spec" "storageClassName" "" . }}
+{{- /* Kubernetes writes the default class into a claim that names none, and records no manager for that field. */}}
+{{- $namesClass := contains "f:storageClassName" (dig "metadata" "managedFields" list . | toJson) }}
+{{- $hasOtherClass := ternary $namesClass (ne $claimedClass $class) (empty $class) }}
+{{- $claimedSize := dig "spec" "resources" "requests" "storage" $.Values.storage.size . | toString }}
+{{- $hasOtherSize := ne (include "kuorum.bytes" $claimedSize | int64) $bytes }}
+{{- $isOwn := dig "metadata" "annotations" "kuorum/initial-cluster" "" . }}
+{{- $isUsed := lt (regexFind "[0-9]+$" .metadata.name | int) (int $.Values.replicas) }}
+{{- if and $isOwn $isUsed (not (dig "spec" "volumeName" "" .)) (or $hasOtherClass $hasOtherSize) }}
+{{- $stale = append $stale (printf "pvc/%s" .metadata.name) }}
+{{- $pod := trimPrefix "data-" .metadata.name }}
+{{- if lookup "v1" "Pod" $namespace $pod }}
+{{- $stale = append $stale (printf "pod/%s" $pod) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if $stale }}
+{{- fail (printf "storage: claims of an earlier attempt ask for another class or size, and Kubernetes can't change them. None of these has got a volume, so none has data. Run this, and try again: kubectl delete -n %s %s" $namespace (join " " $stale)) }}
 {{- end }}
 
 {{- /* A member puts off its stop for the quorum, but the kubelet kills it after the grace period. */}}
@@ -108,6 +139,11 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 {{- if and $restarts (ne $before $after) (or (not $checksum) (eq $after 1) (eq $before 1)) }}
 {{- fail (printf "replicas: this upgrade also restarts the pods, and both at once could cost the quorum, now or at a `helm rollback`: upgrade with replicas=%d first" $before) }}
 {{- end }}
+{{- /* Helm keeps the value for later upgrades, so it counts for one: that with its revision, or the first with `true`. */}}
+{{- $allowsUnready := eq (toString .Values.upgradeUnready) (toString .Release.Revision) }}
+{{- if eq (toString .Values.upgradeUnready) "true" }}
+{{- $allowsUnready = not (dig "metadata" "annotations" "kuorum/upgrade-unready" "" $set) }}
+{{- end }}
 {{- /* The last pod is stopped first, so it may be down. */}}
 {{- range $index := until (int (min (sub $before 1) $after)) }}
 {{- $pod := printf "%s-%d" $name $index }}
@@ -115,8 +151,8 @@ No advice here deletes a volume that may have data. Without a connection to Kube
 {{- range dig "status" "conditions" list (lookup "v1" "Pod" $namespace $pod) }}
 {{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
 {{- end }}
-{{- if and (or $restarts (lt $after $before)) (not $isReady) (not $.Values.upgradeUnready) }}
-{{- fail (printf "the pod %s is not ready, and this upgrade would stop a second member: see `kubectl exec -n %s %s-%d -- kuorum status`. If that pod needs this upgrade, set upgradeUnready=true, and delete the pod while Helm waits" $pod $namespace $name (sub $before 1)) }}
+{{- if and (or $restarts (lt $after $before)) (not $isReady) (not $allowsUnready) }}
+{{- fail (printf "the pod %s is not ready, and this upgrade would stop a second member: see `kubectl exec -n %s %s-%d -- kuorum status`. If that pod needs this upgrade, add --set upgradeUnready=%d, which counts for this Helm revision only, and delete the pod while Helm waits" $pod $namespace $name (sub $before 1) $.Release.Revision) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -9,6 +9,10 @@ metadata:
     kuorum/chart: {{ quote .Chart.Name }}
     kuorum/pod-checksum: {{ include "kuorum.podChecksum" . | quote }}
     kuorum/storage-size: {{ quote .Values.storage.size }}
+    {{- if eq (toString .Values.upgradeUnready) "true" }}
+    # Helm keeps a value for later upgrades. This tells them that it has been used.
+    kuorum/upgrade-unready: used
+    {{- end }}
 spec:
   serviceName: {{ $name }}-members
   replicas: {{ .Values.replicas }}

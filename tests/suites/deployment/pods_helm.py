@@ -4,7 +4,7 @@ import json
 import re
 import time
 
-from pods_site import BACKUPS, UPGRADE, Need, Site, block, commands_in, scenario
+from pods_site import BACKUPS, NO_METADATA, S3_KEY, UPGRADE, Need, Site, block, commands_in, scenario
 
 INSTALL = "helm install kuorum kuorum-*.tgz"
 # For a command that can't succeed.
@@ -107,13 +107,30 @@ def claims_that_the_statefulset_owns(site: Site) -> None:
 
 @scenario()
 def missing_credentials(site: Site) -> None:
-    site.start_s3()
-    site.sh("kubectl create secret generic key --from-literal=AWS_ACCESS_KEY_ID=key --from-literal=AWS_SECRET_ACCESS_KEY=secret")
-    no_metadata = "--set extraEnv[0].name=AWS_EC2_METADATA_DISABLED --set-string extraEnv[0].value=true"
-    site.fails(f"{INSTALL} --set 'backup.to={BACKUPS}' {no_metadata} {GIVE_UP}")
-    _, logs, *_ = site.until("the job says where to look", lambda: commands_in(site.attempt("kubectl logs job/kuorum-serves").stdout))
-    site.until("the log names the cause", lambda: "has no credentials" in site.attempt(logs).stdout)
-    correct(site, "'extraEnvFrom[0].secretRef.name=key'")
+    site.start_s3_with_key()
+    site.fails_by_itself(f"{INSTALL} --set 'backup.to={BACKUPS}' {NO_METADATA}", "has no credentials")
+    correct(site, f"'{S3_KEY}'")
+
+
+@scenario()
+def resource_quota(site: Site) -> None:
+    """The jobs took the share of a fourth member."""
+    site.sh("kubectl create quota memory --hard=limits.memory=7Gi")
+    site.until("the quota is in force", lambda: site.get("quota memory")["status"].get("used"))
+    site.sh(f"{INSTALL} --set resources.limits.memory=2Gi,extraArgs={{--log-level=info}}; {UPGRADE}")
+    site.heals()
+
+
+@scenario()
+def atomic_install_with_a_wrong_storage_class(site: Site) -> None:
+    """The claims of the first attempt made each later one time out."""
+    install = "helm upgrade kuorum kuorum-*.tgz --install --atomic"
+    site.fails(f"{install} --set storage.className=wrong --timeout 15s")
+    assert len(site.uids("pvc")) == 3 and not site.get("statefulset kuorum")
+    site.fails(f"{install} --set storage.className=other", "none has data")
+    site.follow_refusal(site.fails(install, "none has data"))
+    site.sh(install)
+    site.heals()
 
 
 @scenario()
@@ -121,7 +138,7 @@ def wrong_storage_class_and_domain(site: Site) -> None:
     site.fails(f"{INSTALL} --set storage.className=wrong,clusterDomain=wrong.local --timeout 15s")
     site.until("the claims exist", lambda: len(site.uids("pvc")) == 3)
     refusal = site.fails(f"{UPGRADE} --set storage.className=", "none has data")
-    site.sh(refusal[refusal.index("kubectl delete") :].splitlines()[0])
+    site.follow_refusal(refusal)
     site.fails(f"{UPGRADE} --set storage.className= --timeout 15s")
     site.until("the claims exist again", lambda: len(site.uids("pvc")) == 3)
     correct(site, "clusterDomain=cluster.local,storage.className=")
@@ -139,8 +156,8 @@ def misspelled_flag(site: Site) -> None:
     site.fails(f"{UPGRADE} --set image.tag=missing,image.pullPolicy=Never --timeout 15s")
     assert site.uids("pods") == pods
     # Only the member's start finds this one.
-    site.fails(f"{UPGRADE} --set extraArgs={{--heartbeat-interval=900}} {GIVE_UP}")
-    site.until("the job names the pod", lambda: "kuorum-2 does not answer" in site.attempt("kubectl logs job/kuorum-serves").stdout)
+    site.fails_by_itself(f"{UPGRADE} --set extraArgs={{--heartbeat-interval=900}}", "kuorum-2 can't start", "--heartbeat-interval")
+    site.until("status names the flag", lambda: "--heartbeat-interval" in site.problem("member-waiting").get("text", ""))
     site.sh("helm rollback kuorum 1 --wait")
     site.no_write_has_failed()
 
@@ -165,8 +182,7 @@ def wrong_certificate(site: Site) -> None:
     site.sh(f"{create} --dry-run=client -o yaml | kubectl replace -f -")
     site.heals()
     site.guide("Correct a bad value", 0, {" --set NAME=VALUE": ""})
-    restarts = site.sh("kubectl get pods -l app.kubernetes.io/component=member -o jsonpath='{..restartCount}'")
-    assert site.uids("pods") == pods and restarts == "0 0 0" and site.get("configmap kuorum-formed")
+    assert site.uids("pods") == pods and site.restarts() == ["0"] * 3 and site.get("configmap kuorum-formed")
 
 
 @scenario()
@@ -216,6 +232,33 @@ def evictions_and_a_pod_that_is_down(site: Site) -> None:
     site.no_write_has_failed()
 
 
+@scenario()
+def upgrade_with_a_pod_that_is_not_ready(site: Site) -> None:
+    """`upgradeUnready` stayed on for all later upgrades."""
+    site.sh(f"{INSTALL}; {UPGRADE} --set upgradeUnready=true")
+    image = site.get("pod kuorum-0")["spec"]["containers"][0]["image"]
+    site.sh("kubectl set image pod/kuorum-0 kuorum=localhost/missing:1")
+    site.until("kuorum-0 is not ready", lambda: site.ready_pods() == 2)
+    site.fails(f"{UPGRADE} --set podLabels.a=b", "kuorum-0 is not ready", "--set upgradeUnready=3,")
+
+    site.sh(f"{UPGRADE} --set podLabels.a=b,upgradeUnready=3 --no-hooks; kubectl delete pod kuorum-0")
+    site.sh("kubectl rollout status statefulset/kuorum")
+    site.heals()
+    assert site.get("pod kuorum-0")["spec"]["containers"][0]["image"] == image
+    site.sh("kubectl set image pod/kuorum-0 kuorum=localhost/missing:1")
+    site.until("kuorum-0 is not ready again", lambda: site.ready_pods() == 2)
+    site.fails(f"{UPGRADE} --set podLabels.a=c", "--set upgradeUnready=4,")
+
+
+@scenario()
+def restarted_pod(site: Site) -> None:
+    """`status` blamed the firewall while DNS had the pod's former address. That needs DNS_CACHE=30."""
+    site.sh(f"{INSTALL}; kubectl delete pod kuorum-1")
+    site.heals()
+    for _ in range(10):
+        assert not site.problem("peer-blocked")
+
+
 @scenario(Need.NODE)
 def cut_off_pod(site: Site) -> None:
     """Fault 6: it stayed ready for 150 s."""
@@ -250,8 +293,14 @@ def larger_volumes(site: Site) -> None:
     site.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "single"}, "spec": claim})
     site.fails(f"{UPGRADE} --set backup.claim=single", "ReadWriteMany")
     refusal = site.fails(f"{UPGRADE} --set storage.size=9Gi", "--cascade=orphan")
-    site.sh(refusal[refusal.index("kubectl delete") :].splitlines()[0])
+    site.follow_refusal(refusal)
     site.sh(f"{UPGRADE} --set storage.size=9Gi")
+
+    site.fails("helm rollback kuorum 1")
+    # Helm's versions differ in the values that they reuse after a failed rollback.
+    site.fails(f"{UPGRADE} --set storage.size=8Gi", "can't shrink", "--set storage.size=9Gi")
+    site.sh(f"{UPGRADE} --set storage.size=9Gi")
+    site.sh(block("reference/helm.md", "Change the size of the volumes", 0, {"REVISION": "1"}))
     assert site.uids("pods") == pods
 
 
@@ -259,9 +308,8 @@ def larger_volumes(site: Site) -> None:
 def without_hooks(site: Site) -> None:
     """As with Argo CD, and as a user that the image does not know."""
     user = ",".join(f"podSecurityContext.{field}=1000700000" for field in ["runAsUser", "runAsGroup", "fsGroup"])
-    site.start_s3()
-    site.sh("kubectl create secret generic key --from-literal=AWS_ACCESS_KEY_ID=key --from-literal=AWS_SECRET_ACCESS_KEY=secret")
-    render = f"helm template kuorum kuorum-*.tgz --no-hooks --set '{user},backup.to={BACKUPS},extraEnvFrom[0].secretRef.name=key'"
+    site.start_s3_with_key()
+    render = f"helm template kuorum kuorum-*.tgz --no-hooks --set '{user},backup.to={BACKUPS},{S3_KEY}'"
     site.sh(f"{render} | kubectl apply -f -")
     site.heals()
     site.start_writer()

@@ -3,11 +3,12 @@
 import json
 import re
 
-from pods_helm import GIVE_UP, INSTALL
-from pods_site import BACKUPS, UPGRADE, Site, block, commands_in, scenario
+from pods_helm import GIVE_UP, INSTALL, correct
+from pods_site import BACKUPS, NO_METADATA, S3_KEY, UPGRADE, Site, block, commands_in, scenario
 
 RECOVER = "Recover from a lost quorum"
 RESTORE = "Restore the chart's backups"
+REHEARSE = "Rehearse a restore"
 # A key pair for tests.
 RECIPIENT = "age1685cczupfsq94unkf7q6kfxp4luxh9khpgrj5rvt4ufe2p2afemq9cv5p5"
 IDENTITY = "AGE-SECRET-KEY-1T2KMTHSPJ5377PZMVN8HDVK7ECH0RSLYE0GT4FSRJ4QELCGT0XKSUWYLZW"
@@ -80,6 +81,71 @@ def lost_quorum_twice(site: Site) -> None:
     site.start_writer()
     site.has_all_writes(written)
     site.sh(f"{UPGRADE} --set podLabels.a=b")
+
+
+@scenario()
+def pods_that_do_not_return(site: Site) -> None:
+    """`status` said "healthy" with one of three members."""
+    site.sh(INSTALL)
+    # The next pods can't mount this volume.
+    volume = {"name": "missing", "secret": {"secretName": "missing"}}
+    container = {"name": "kuorum", "volumeMounts": [{"name": "missing", "mountPath": "/missing"}]}
+    template = {"spec": {"volumes": [volume], "containers": [container]}}
+    patch = {"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": None}, "template": template}}
+    site.sh(f"kubectl patch statefulset kuorum -p '{json.dumps(patch)}'; kubectl delete pod kuorum-1 kuorum-2 --grace-period=1")
+    site.until("the survivor goes on alone", lambda: site.attempt(in_guide(site, 1, "SURVIVOR", "kuorum-0")).returncode == 0)
+
+    advice = site.until("status names a missing member", lambda: site.problem("member-missing"))["advice"]
+    assert [problem["member"] for problem in site.status()["problems"] if problem["code"] == "member-missing"] == ["kuorum-1", "kuorum-2"]
+    site.fails("kubectl exec kuorum-0 -- kuorum status", "kuorum-1", "kuorum-2")
+    site.until("the advice shows the cause", lambda: 'secret "missing" not found' in site.sh(commands_in(advice)[0]))
+
+    site.sh("kubectl create secret generic missing; kubectl delete pvc/data-kuorum-{1,2} pod/kuorum-{1,2}")
+    site.heals()
+    assert not site.problem("member-missing")
+
+
+@scenario()
+def refused_restore(site: Site) -> None:
+    """The pods exited, and Helm waited out its timeout without naming the cause."""
+    site.start_s3_with_key()
+    site.sh(f"helm install source kuorum-*.tgz --set 'replicas=1,backup.to={BACKUPS},{S3_KEY}'")
+    site.sh("kubectl exec source-kuorum-0 -- etcdctl put /before v; kubectl exec source-kuorum-0 -- kuorum backup now")
+    site.sh("helm uninstall source --wait")
+
+    mistyped = BACKUPS.replace("prod", "prdo")
+    site.fails_by_itself(f"{INSTALL} --set 'restore.from={mistyped}' {NO_METADATA}", "can't start", "has no credentials")
+    site.fails_by_itself(f"{UPGRADE} --set '{S3_KEY}'", "can't start", "prdo")
+    site.until("status names the cause", lambda: "prdo" in site.attempt("kubectl exec kuorum-0 -- kuorum status").stdout)
+    assert site.restarts() == ["0"] * 3
+    correct(site, f"'restore.from={BACKUPS}'")
+    assert "/before" in site.keys()
+
+
+@scenario()
+def rehearsal(site: Site) -> None:
+    """Twice under one name. The second goes back to before a change of root's password, and has backups of its own."""
+    site.start_s3_with_key()
+    site.sh(f"{INSTALL} --set 'replicas=1,backup.to={BACKUPS},{S3_KEY}'")
+    site.guide("Turn on passwords")
+    run = "kubectl exec kuorum-0 --"
+    site.sh(f"{run} kuorum plugin load builtin:backup-retention --wait 300; {run} kuorum plugin activate backup-retention")
+    site.sh(f"{run} etcdctl put /k v --user=root:secret; {run} kuorum backup now")
+
+    rehearse = block("helm.md", REHEARSE, 0, {'"URL"': f'"{BACKUPS}"'})
+    site.sh(rehearse)
+    assert "/k" in site.keys("kuorum-rehearsal-0")
+    assert re.search("(?m)^backup-retention .*enforce", site.sh("kubectl exec kuorum-rehearsal-0 -- kuorum plugin list"))
+    site.fails(f"helm uninstall kuorum-rehearsal --wait; {rehearse}", REHEARSE)
+    site.guide(REHEARSE, 1)
+
+    # The backups have the old password, as after a later change.
+    secret = "kubectl create secret generic kuorum-root --dry-run=client -o yaml --from-literal=user=root:{} | kubectl replace -f -"
+    site.sh(secret.format("newer"))
+    with_backups = rehearse.replace("backup.to=", f"'backup.to={BACKUPS.replace('prod', 'rehearsal')}'")
+    site.fails_by_itself(with_backups, "kuorum-root", "A restore brings back the users and passwords")
+    site.sh(secret.format("secret"))
+    site.sh(UPGRADE.replace("kuorum ", "kuorum-rehearsal "))
 
 
 @scenario()

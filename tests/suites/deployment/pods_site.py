@@ -22,6 +22,8 @@ WAIT_SECONDS_MAX = 600
 # Gives Helm more than its five minutes, for slow machines. A later --timeout wins.
 PRELUDE = 'helm() { case $1 in install | upgrade | rollback | test) set -- "$1" --timeout 20m "${@:2}" ;; esac; command helm "$@"; }\n'
 BACKUPS = "s3://my-backups/prod?endpoint=http://s3:7070"
+S3_KEY = "extraEnvFrom[0].secretRef.name=key"
+NO_METADATA = "--set extraEnv[0].name=AWS_EC2_METADATA_DISABLED --set-string extraEnv[0].value=true"
 UPGRADE = "helm upgrade kuorum kuorum-*.tgz --reset-then-reuse-values"
 # The placeholders of the guides that are the same everywhere.
 PLACEHOLDERS = {"=REGISTRY": "=localhost", "=KEY_ID": "=key", "=SECRET_KEY": "=secret", "s3://my-backups/prod": BACKUPS, ":PASSWORD": ":secret"}
@@ -106,6 +108,13 @@ class Site:
         assert done.returncode != 0 and all(word in said for word in words), f"{script}\n{said}"
         return said
 
+    def fails_by_itself(self, script: str, *words: str) -> None:
+        """A job must end Helm's wait, and Helm must print these words."""
+        started = time.monotonic()
+        said = self.fails(script, *words)
+        assert "deadline exceeded" not in said and "timed out waiting" not in said, said
+        self.facts.append(f"Helm said {words[-1]!r} after {time.monotonic() - started:.0f} s")
+
     def guide(self, heading: str, number: int = 0, replace: dict[str, str] | None = None) -> str:
         return self.sh(block("helm.md", heading, number, replace))
 
@@ -170,6 +179,11 @@ class Site:
         server = "/versitygw --access key --secret secret --port :7070 --quiet posix --sidecar /sidecar /buckets"
         self.start_tool("s3", server.split(), {path: {"emptyDir": {}} for path in ["/sidecar", "/buckets", "/buckets/my-backups"]})
         self.sh("kubectl expose pod s3 --port=7070")
+
+    def start_s3_with_key(self) -> None:
+        """The Secret is for the value S3_KEY."""
+        self.start_s3()
+        self.sh("kubectl create secret generic key --from-literal=AWS_ACCESS_KEY_ID=key --from-literal=AWS_SECRET_ACCESS_KEY=secret")
 
     def install_as_in_the_guide(self, *values: str) -> None:
         """With TLS and backups."""
@@ -241,6 +255,13 @@ class Site:
     def uids(self, kind: str) -> list[str]:
         """Tells whether the members' pods or claims are still the same."""
         return self.sh(f"kubectl get {kind} -l app.kubernetes.io/component=member -o jsonpath='{{.items[*].metadata.uid}}'").split()
+
+    def restarts(self) -> list[str]:
+        return self.sh("kubectl get pods -l app.kubernetes.io/component=member -o jsonpath='{..restartCount}'").split()
+
+    def follow_refusal(self, refusal: str) -> None:
+        """Runs the command with which a refusal of the chart ends."""
+        self.sh(refusal[refusal.index("kubectl delete") :].splitlines()[0])
 
     def lose_volumes(self, *numbers: int) -> None:
         """Kills these pods. When all have ended, they return with empty volumes."""

@@ -2163,6 +2163,8 @@ pub struct PluginTrialPlan {
     pub before: ::core::option::Option<PolicyForecast>,
     #[prost(message, optional, tag = "7")]
     pub after: ::core::option::Option<PolicyForecast>,
+    /// Whether the revision kept at least the history or the backups that the policies before it keep, on the cluster's input and
+    /// on generated input. A schedule also takes backups at least as often. False from older builds.
     #[prost(bool, tag = "8")]
     pub keeps_as_much: bool,
 }
@@ -5013,6 +5015,9 @@ pub struct ClusterStatusRequest {
     /// Do not list the backup targets anew.
     #[prost(bool, tag = "4")]
     pub skips_listing: bool,
+    /// Include each member's load of the last hour. Older builds ignore this.
+    #[prost(bool, tag = "5")]
+    pub with_hour_load: bool,
 }
 impl ::prost::Name for ClusterStatusRequest {
     const NAME: &'static str = "ClusterStatusRequest";
@@ -5311,6 +5316,10 @@ pub struct MemberStatus {
     /// Its --leader-priority. 0 if it has not told any.
     #[prost(uint32, tag = "21")]
     pub leader_priority: u32,
+    /// A point for each 30 seconds, the oldest first. The serving member has collected them since its own start, so they outlast
+    /// a restart of this one. A point has the sums of the counts, and the worst of the other figures.
+    #[prost(message, repeated, tag = "22")]
+    pub hour_load: ::prost::alloc::vec::Vec<LoadPoint>,
 }
 impl ::prost::Name for MemberStatus {
     const NAME: &'static str = "MemberStatus";
@@ -5446,9 +5455,12 @@ pub struct MemberReport {
     /// Its applied index when the request came. `applied` is from after the read of `serves_reads`. 0 from older builds.
     #[prost(uint64, tag = "46")]
     pub applied_when_asked: u64,
-    /// As in PolicyFacts.
+    /// As in PolicyFacts, but empty unless the new policy may compact history that one of them would keep.
     #[prost(message, repeated, tag = "47")]
     pub replaced_policies: ::prost::alloc::vec::Vec<ReplacedPolicy>,
+    /// Whether its wall clock has jumped ahead, so that it lets no plugin compact while it leads.
+    #[prost(bool, tag = "70")]
+    pub is_clock_distrusted: bool,
     /// The last one through this member, if it was within a day.
     #[prost(message, optional, tag = "48")]
     pub compaction_override: ::core::option::Option<CompactionOverride>,
@@ -5458,8 +5470,14 @@ pub struct MemberReport {
     /// The errors of the TLS files and of the credentials file whose earlier content it still uses. Each names its file.
     #[prost(string, repeated, tag = "50")]
     pub reload_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(bool, tag = "70")]
-    pub is_clock_distrusted: bool,
+    /// The cores and the memory that it could use at its start: the machine's, or its cgroup's. 0 from older builds.
+    #[prost(uint32, tag = "60")]
+    pub cores: u32,
+    #[prost(uint64, tag = "61")]
+    pub memory_limit_bytes: u64,
+    /// The peers that have answered its last call, at most some seconds ago. Empty from older builds.
+    #[prost(message, repeated, tag = "62")]
+    pub peer_latencies: ::prost::alloc::vec::Vec<PeerLatency>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -5469,6 +5487,24 @@ impl ::prost::Name for MemberReport {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.MemberReport".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerLatency {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The round trip of a small peer RPC. It includes the time that the peer took to get to it.
+    #[prost(uint32, tag = "2")]
+    pub round_trip_us: u32,
+}
+impl ::prost::Name for PeerLatency {
+    const NAME: &'static str = "PeerLatency";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.PeerLatency".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.PeerLatency".into()
     }
 }
 /// The connections to a member's client URLs.
@@ -5644,10 +5680,13 @@ pub struct BackupReport {
     /// As in BackupListResponse.
     #[prost(message, optional, tag = "27")]
     pub mass_deletion: ::core::option::Option<MassDeletion>,
+    /// The time since the member last listed the target. Absent before its first listing, and from older builds.
     #[prost(uint64, optional, tag = "28")]
     pub listing_age_ms: ::core::option::Option<u64>,
+    /// The time since the member found the loss in `loss`. Absent without a loss, and from older builds.
     #[prost(uint64, optional, tag = "29")]
     pub loss_age_ms: ::core::option::Option<u64>,
+    /// The warnings that the plugin behind the target has logged within the last day.
     #[prost(string, repeated, tag = "30")]
     pub target_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -5726,6 +5765,20 @@ pub struct LoadPoint {
     /// The calls that failed in the same time.
     #[prost(uint64, tag = "7")]
     pub errors: u64,
+    /// The fields below are absent from older builds, and where the system does not report them.
+    /// The CPU time that the process used in `span_ms`, on all cores together.
+    #[prost(uint64, optional, tag = "8")]
+    pub cpu_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "9")]
+    pub resident_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "10")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The open connections of clients.
+    #[prost(uint64, optional, tag = "11")]
+    pub connections: ::core::option::Option<u64>,
+    /// The longest of its `peer_latencies`.
+    #[prost(uint32, optional, tag = "12")]
+    pub peer_round_trip_us: ::core::option::Option<u32>,
 }
 impl ::prost::Name for LoadPoint {
     const NAME: &'static str = "LoadPoint";
@@ -6104,6 +6157,9 @@ pub struct IdentityResponse {
     /// The worst cause, for the same callers as `problem`. Absent from older builds.
     #[prost(message, optional, tag = "12")]
     pub group: ::core::option::Option<ProblemGroup>,
+    /// Whether the caller may call Status. Older builds leave it out, and let only root do so.
+    #[prost(bool, tag = "15")]
+    pub may_monitor: bool,
 }
 impl ::prost::Name for IdentityResponse {
     const NAME: &'static str = "IdentityResponse";
@@ -6297,7 +6353,8 @@ pub mod monitor_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The state of all members, and the cluster's problems. Needs root.
+        /// The state of all members, and the cluster's problems. Needs the role root or kuorum-monitor. The latter gets no key, user name
+        /// or backup target, and no text that may quote one.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::ClusterStatusRequest>,

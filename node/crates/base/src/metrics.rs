@@ -39,8 +39,8 @@ pub use peer::{PeerMetrics, TransferDirection, TransferMetrics};
 pub use plugin::{
     CallMetrics, CustomMetricKind, CustomSeries, PlanMetrics, PluginMetrics, PolicyMetrics, VerdictCounters,
 };
-pub use process::cpu_time_of;
 pub use process::threads::ThreadSample;
+pub use process::{cpu_time_of, own_cpu_time, resident_bytes};
 pub use window::{LatencyWindow, WINDOW_SLICE};
 
 use self::registrar::Registrar;

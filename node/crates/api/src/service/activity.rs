@@ -32,6 +32,7 @@ use prost::encoding::WireType;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
+use super::backup::millis;
 use super::caller::Caller;
 use super::{Node, authorization, errors};
 
@@ -209,11 +210,16 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.tick().await;
     let (mut last_ms, mut counted) = (now_ms(node.started), 0);
+    let mut last_cpu_time = metrics::own_cpu_time();
     node.activity.recent.lock().current.began_ms = last_ms;
     loop {
         ticks.tick().await;
         let (now_ms, latencies) = (now_ms(node.started), &metrics::get().recent);
         let (calls, is_new) = node.activity.advance(now_ms);
+        let cpu_time = metrics::own_cpu_time();
+        let used_cpu_time = cpu_time.zip(last_cpu_time).map(|(now, before)| now.saturating_sub(before));
+        last_cpu_time = cpu_time;
+        let errors = std::mem::take(&mut node.activity.recent.lock().errors);
         let point = LoadPoint {
             age_ms: 0,
             calls: calls - counted,
@@ -221,7 +227,12 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
             write_p99_us: latencies.writes.p99_us(),
             fsync_p99_us: latencies.fsyncs.p99_us(),
             db_bytes: node.sizes().allocated_bytes,
-            errors: std::mem::take(&mut node.activity.recent.lock().errors),
+            errors,
+            cpu_ms: used_cpu_time.map(millis),
+            resident_bytes: metrics::resident_bytes(),
+            disk_free_bytes: Some(node.admitter.disk_free_bytes()),
+            connections: node.client_slots.get().map(|slots| slots.usage().open),
+            peer_round_trip_us: node.monitor.peer_latencies().iter().map(|peer| peer.round_trip_us).max(),
         };
         (last_ms, counted) = (now_ms, if is_new { 0 } else { calls });
         let load = &mut node.activity.recent.lock().load;

@@ -8,6 +8,7 @@
 
 pub mod events;
 mod health;
+mod hour_load;
 pub mod leadership;
 pub(crate) mod own_state;
 
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::clock::{Stopwatch, now_ms, unix_ms};
 use kuorum_base::copy;
 use kuorum_base::{files, metrics};
 use kuorum_diagnosis::{CertificateRole, Observation, ProblemCode};
@@ -291,7 +292,15 @@ pub(super) async fn ask_all(node: &Node, request: &ReportRequest) -> Vec<MemberA
 }
 
 async fn ask(node: &Node, member: Member, request: &ReportRequest) -> MemberAnswer {
-    let Ok(Ok(build)) = timeout(ANSWER_TIMEOUT, member_build::ask(node, member.id, Level(0))).await else {
+    let stopwatch = Stopwatch::start();
+    let answer = timeout(ANSWER_TIMEOUT, member_build::ask(node, member.id, Level(0))).await;
+    if member.id != node.header_fields.member_id {
+        // A build from before feature levels is not called.
+        let has_answered = matches!(answer, Ok(Ok(Some(_))));
+        node.monitor.note_round_trip(member.id, has_answered.then(|| stopwatch.elapsed()));
+    }
+
+    let Ok(Ok(build)) = answer else {
         return MemberAnswer { member, is_reachable: false, build: None, report: None };
     };
     let has_reports = build.as_ref().is_some_and(|build| build.has_reports);
@@ -417,6 +426,9 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
             .map(|(index, revision)| AppliedRevision { index: index.get(), revision: revision.0 }),
         log_fingerprint: LogFingerprint::of_store(&store).unwrap_or_default().to_bytes().into(),
         rebuild_flags: node.monitor.rebuild_flags.clone(),
+        cores: u32::try_from(node.monitor.machine.cores).unwrap_or(u32::MAX),
+        memory_limit_bytes: node.monitor.machine.memory_bytes,
+        peer_latencies: node.monitor.peer_latencies(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })
 }

@@ -28,6 +28,20 @@ pub fn cpu_time_of(process_id: u32) -> Option<Duration> {
     cpu_seconds(&fs::read_to_string(format!("/proc/{process_id}/stat")).ok()?).map(Duration::from_secs_f64)
 }
 
+/// The CPU time that this process has used, in all its threads.
+pub fn own_cpu_time() -> Option<Duration> {
+    cpu_seconds(&fs::read_to_string("/proc/self/stat").ok()?).map(Duration::from_secs_f64)
+}
+
+/// The resident memory of this process.
+pub fn resident_bytes() -> Option<u64> {
+    // The status file reports KiB, whereas the stat file counts pages of unknown size.
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = resident.trim_end_matches("kB").trim().parse().ok()?;
+    Some(kib * 1024)
+}
+
 fn cpu_seconds(stat: &str) -> Option<f64> {
     Some((stat_field(stat, 14)? + stat_field(stat, 15)?) / TICKS_PER_SECOND)
 }
@@ -46,11 +60,9 @@ fn append_stat(text: &mut String, stat: &str) {
     if let Some(bytes) = field(23) {
         line(text, "process_virtual_memory_bytes", "gauge", "Virtual memory in bytes.", bytes);
     }
-    // The status file reports KiB, whereas the stat file counts pages of unknown size.
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let resident = resident.and_then(|text| text.trim_end_matches("kB").trim().parse::<f64>().ok());
-    if let Some(bytes) = resident.map(|kib| kib * 1024.0) {
+    if let Some(bytes) = resident_bytes() {
+        #[expect(clippy::cast_precision_loss, reason = "a size of memory is far below 2^53")]
+        let bytes = bytes as f64;
         line(text, "process_resident_memory_bytes", "gauge", "Resident memory in bytes.", bytes);
     }
     let booted = fs::read_to_string("/proc/stat").ok().and_then(|stat| {

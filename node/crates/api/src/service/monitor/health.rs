@@ -1,18 +1,21 @@
 //! What a member remembers between two assessments of the cluster: the last one, and what it last heard of each member.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use kuorum_base::clock::unix_ms;
+use kuorum_base::machine::Machine;
 use kuorum_base::metrics;
 use kuorum_diagnosis::{OpenProblem, ProblemChange, ProblemCode, open_problems, reported_problems, state_of};
 use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
-    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, Problem, ProblemGroup, Severity,
+    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, PeerLatency, Problem, ProblemGroup, Severity,
 };
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
 
 use super::events::EventLog;
+use super::hour_load::HourLoad;
 use super::leadership::LeaderPriority;
 
 pub struct Monitor {
@@ -21,6 +24,7 @@ pub struct Monitor {
     pub(crate) auto_compaction: String,
     pub(super) rebuild_flags: Vec<String>,
     pub(super) skips_fsync: bool,
+    pub(super) machine: Machine,
     pub leader_priority: LeaderPriority,
     // A lock, since a background job writes it and any I/O worker may report it.
     pub(super) credentials_refusal: Mutex<Option<String>>,
@@ -53,6 +57,9 @@ struct LastSeen {
     current_at_ms: Option<u64>,
     load: Vec<LoadPoint>,
     load_reported_ms: u64,
+    hour_load: HourLoad,
+    /// `None` unless that member has answered the last call.
+    round_trip: Option<Duration>,
     probe_result: ProbeResult,
 }
 
@@ -74,6 +81,7 @@ impl Monitor {
             auto_compaction,
             rebuild_flags,
             skips_fsync: false,
+            machine: Machine::measure(),
             leader_priority: LeaderPriority::default(),
             credentials_refusal: Mutex::default(),
             memory,
@@ -103,6 +111,24 @@ impl Monitor {
     /// Returns what was noted before.
     pub fn note(&self, member: MemberId, probe_result: ProbeResult) -> ProbeResult {
         std::mem::replace(&mut self.memory.lock().members.entry(member.0).or_default().probe_result, probe_result)
+    }
+
+    /// Records the duration of a call to a peer, or that the peer has not answered.
+    pub(super) fn note_round_trip(&self, peer: MemberId, round_trip: Option<Duration>) {
+        self.memory.lock().members.entry(peer.0).or_default().round_trip = round_trip;
+    }
+
+    /// The last round trip to each peer that answers.
+    pub(crate) fn peer_latencies(&self) -> Vec<PeerLatency> {
+        let mut latencies = Vec::new();
+        for (id, last) in &self.memory.lock().members {
+            if let Some(round_trip) = last.round_trip {
+                let round_trip_us = u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX);
+                latencies.push(PeerLatency { id: *id, round_trip_us });
+            }
+        }
+        latencies.sort_by_key(|latency| latency.id);
+        latencies
     }
 
     /// `None` before the first assessment.
@@ -141,8 +167,12 @@ impl Monitor {
                 Some(report) => {
                     last.load.clone_from(&report.load);
                     last.load_reported_ms = now_ms;
+                    last.hour_load.add(&report.load, now_ms);
                 }
                 None => member.last_load = last.load.iter().map(aged).collect(),
+            }
+            if request.with_hour_load {
+                member.hour_load = last.hour_load.points(now_ms);
             }
         }
     }

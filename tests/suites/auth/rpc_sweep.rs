@@ -1,4 +1,5 @@
-//! Sends boundary values through every RPC of the descriptors: without a login, as a limited user, and as root.
+//! Sends boundary values through every RPC of the descriptors: without a login, as a limited user, with the
+//! monitoring role, and as root.
 //!
 //! A secret is planted in keys, values, a user's name, the backup target and a guard's configuration. The guard quotes
 //! it when it fails. Only root may ever see it, and no request may end the member. `SWEEP_CALLS` sets the number of odd
@@ -19,7 +20,7 @@ use kuorum_tests::login::{
     Call, add_role, add_user, as_root, enable, grant_permission, grant_role, log_in, make_all, told,
 };
 use kuorum_tests::member::Member;
-use kuorum_tests::plugin_command::{ask, backup, metrics};
+use kuorum_tests::plugin_command::{ask, backup, metrics, run_with};
 use kuorum_tests::random::{self, Random};
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{eventually, kv, raw};
@@ -54,7 +55,7 @@ fn grant_lease(id: i64) -> Call {
     Call::new("/etcdserverpb.Lease/LeaseGrant", &pb::LeaseGrantRequest { id, ttl: 7_200 })
 }
 
-/// Ann may use `/a/` and `/g/`, and only write `/w/`.
+/// Ann may use `/a/` and `/g/`, and only write `/w/`. Olga has the monitoring role.
 async fn plant_secrets(cluster: &Cluster) {
     let member = &cluster.members[0];
     let config = format!(r#"--config-json={{"word": "{SECRET}"}}"#);
@@ -76,6 +77,9 @@ async fn plant_secrets(cluster: &Cluster) {
         grant_permission("a", Type::Readwrite, "/g/", "/g0"),
         grant_permission("a", Type::Write, "/w/", "/w0"),
         grant_role("ann", "a"),
+        add_user("olga", "olga"),
+        add_role("kuorum-monitor"),
+        grant_role("olga", "kuorum-monitor"),
         enable(),
     ];
     make_all(&member.client().channel, &setup, None).await;
@@ -181,11 +185,22 @@ async fn no_boundary_value_ends_a_member_or_shows_a_secret() {
     let pages = open_pages(member);
     assert!(!pages.contains(SECRET), "{:?}", pages.lines().find(|line| line.contains(SECRET)));
 
+    let status_of = |user: &str| {
+        let login = format!("--user={user}:{user}");
+        let printed = run_with(&[], &["status", "--output=json", &login, "--endpoints", &member.endpoint()]);
+        printed.out + &printed.err
+    };
+    assert!(status_of("root").contains(&SECRET.repeat(2)), "root's status quotes the guard's failure");
+    let status = status_of("olga");
+    assert!(status.contains(GUARD_LINE) && !status.contains(SECRET), "{status}");
+
     let own_port = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", own_port.local_addr().unwrap());
     assert_eq!(sweep(member, None, &url, &mut random).await, (Vec::new(), 0));
     let (secrets, guard_failures) = sweep(member, Some("ann"), &url, &mut random).await;
     assert!(secrets.is_empty() && guard_failures > 0, "{guard_failures} failures of the guard, and {secrets:#?}");
+    let (secrets, _) = sweep(member, Some("olga"), &url, &mut random).await;
+    assert!(secrets.is_empty(), "{secrets:#?}");
     let (secrets, _) = sweep(member, Some("root"), &url, &mut random).await;
     assert!(!secrets.is_empty(), "the sweep finds no secret even as root");
     tidy_up(&channel).await;

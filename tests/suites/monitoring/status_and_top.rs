@@ -9,14 +9,16 @@ use flate2::read::GzDecoder;
 use kuorum_proto::authpb::permission::Type;
 use kuorum_proto::etcdserverpb as pb;
 use kuorum_proto::kuorum::v1::keys_client::KeysClient;
-use kuorum_proto::kuorum::v1::{ChildrenRequest, HistoryRequest, SearchRequest};
+use kuorum_proto::kuorum::v1::{ChildrenRequest, ClusterStatusRequest, HistoryRequest, SearchRequest};
 use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::etcdctl::etcdctl;
 use kuorum_tests::hang::HangDeadline;
 use kuorum_tests::http1::Answer;
 use kuorum_tests::kv;
-use kuorum_tests::login::{add_role, add_user, enable, grant_permission, grant_role, log_in, make_all};
+use kuorum_tests::login::{
+    Call, add_role, add_user, enable, grant_permission, grant_role, log_in, make_all, revoke_role, told,
+};
 use kuorum_tests::member::Member;
 use kuorum_tests::plugin_command::{Printed, run_with};
 use kuorum_tests::ports::free_ports;
@@ -232,6 +234,47 @@ async fn top_adds_up_all_members_and_keeps_to_the_users_rights() {
         let refused = run(&cluster.members[0], user, words);
         assert_eq!((refused.code, refused.out.as_str()), (1, ""), "{words:?}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn the_commands_of_a_refusal_open_the_status_and_nothing_else() {
+    let member = Member::started(&Subject::kuorum(), &["--bcrypt-cost=4"]).await;
+    let channel = member.client().channel;
+    let users = [add_user("root", "secret"), grant_role("root", "root"), add_user("ann", "a"), add_user("-bob", "a")];
+    make_all(&channel, &users, None).await;
+    make_all(&channel, &[enable()], None).await;
+
+    // The second user needs no `role add`, which would fail.
+    for (login, command_count) in [("ann:a", 2), ("-bob:a", 1)] {
+        let refused = run(&member, Some(login), &["status"]);
+        let commands = Vec::from_iter(refused.err.split('`').skip(1).step_by(2));
+        assert_eq!((refused.code, commands.len()), (1, command_count), "{}", refused.err);
+        for command in commands {
+            let words =
+                Vec::from_iter(command.replacen("etcdctl", "--user=root:secret", 1).split(' ').map(str::to_owned));
+            let printed = etcdctl(&member.endpoint(), &Vec::from_iter(words.iter().map(String::as_str)));
+            assert!(printed.success, "{command}: {printed:?}");
+        }
+        let status = run(&member, Some(login), &["status", "--output=json", "--fail-on=critical"]).json();
+        assert_eq!(column(&status["members"], "role"), ["leader"]);
+    }
+
+    for words in
+        [&["plugin", "list"][..], &["backup", "list"], &["quota", "show"], &["upgrade", "status"], &["top", "/a/"]]
+    {
+        let refused = run(&member, Some("ann:a"), words);
+        assert!(refused.code == 1 && refused.err.contains("permission denied"), "{words:?}: {}", refused.err);
+    }
+
+    // A token from before the revocation no longer opens the status.
+    let ann = log_in(&channel, "ann", "a").await.unwrap();
+    let root = log_in(&channel, "root", "secret").await.unwrap();
+    let status = Call::new("/kuorum.v1.Monitor/Status", &ClusterStatusRequest::default());
+    make_all(&channel, std::slice::from_ref(&status), Some(&ann)).await;
+    make_all(&channel, &[revoke_role("ann", "kuorum-monitor")], Some(&root)).await;
+    let refusal = told(&channel, &status, Some(&ann)).await;
+    assert!(refusal.contains("etcdctl user grant-role ann kuorum-monitor"), "{refusal}");
 }
 
 #[tokio::test]

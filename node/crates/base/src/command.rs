@@ -143,6 +143,13 @@ pub enum Command<'a> {
     },
     Defragment,
     AlarmDisarm,
+    RoleAdd {
+        role: &'a str,
+    },
+    RoleGrant {
+        user: &'a str,
+        role: &'a str,
+    },
     SnapshotSave {
         file: &'a str,
     },
@@ -279,6 +286,10 @@ impl Command<'_> {
                 .flag("command-timeout", PATIENCE),
             Self::Defragment => Line::of("etcdctl defrag").flag("command-timeout", PATIENCE),
             Self::AlarmDisarm => Line::of("etcdctl alarm disarm"),
+            Self::RoleAdd { role } => Line::of("etcdctl role add").word(role),
+            Self::RoleGrant { user, role } => {
+                Line::of("etcdctl user grant-role").switch("--", user.starts_with('-')).words(&[user, role])
+            }
             Self::SnapshotSave { file } => Line::of("etcdctl snapshot save").path(file),
             // Without the slash, a directory that is a symlink would not be copied.
             Self::CopyDir { from, to } => Line::of("cp -a").path(&format!("{}/", from.trim_end_matches('/'))).path(to),

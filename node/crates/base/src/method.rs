@@ -45,6 +45,7 @@ macro_rules! methods {
 // Some methods that anyone may call are checked later. For KV, Keys, `Watch` and `LeaseKeepAlive`, the permissions
 // on the keys of the request or the lease decide. For Auth the service decides: users may query themselves. Elections
 // and locks consist of other calls, which are checked. Likewise, the service lets only root raise and clear alarms.
+// The service Monitor checks the caller's roles for `MonitorStatus`, since they decide what the answer contains.
 methods! {
     (Range, "/etcdserverpb.KV/Range", Unary, Anyone),
     (Put, "/etcdserverpb.KV/Put", Unary, Anyone),
@@ -122,7 +123,7 @@ methods! {
     (KeysMoment, "/kuorum.v1.Keys/Moment", Unary, Authenticated),
     (KeysLog, "/kuorum.v1.Keys/Log", Unary, Anyone),
     (KeysDiff, "/kuorum.v1.Keys/Diff", Unary, Anyone),
-    (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Root),
+    (MonitorStatus, "/kuorum.v1.Monitor/Status", Unary, Authenticated),
     (MonitorTop, "/kuorum.v1.Monitor/Top", Unary, Authenticated),
     (MonitorRefusals, "/kuorum.v1.Monitor/Refusals", Unary, Authenticated),
     (MonitorIdentity, "/kuorum.v1.Monitor/Identity", Unary, Anyone),

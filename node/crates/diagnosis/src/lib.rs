@@ -8,6 +8,7 @@
 //! - [`reported_problems`], [`open_problems`] and [`failing_plugins`] select what a member puts into its metrics and
 //!   events. [`sentence_of`] words an event.
 //! - [`Rollout`] says whether a release of the Helm chart is complete, and [`FailureWatch`] whether it has failed.
+//! - [`redact`] removes from an observation what only root may see.
 //! - [`ProblemCode`] names every problem. [`group_by_cause`] makes one headline of the problems that have one cause.
 //!
 //! A member describes itself in two ways. Its *report* has its figures, and needs a running server. Its *state* has its
@@ -37,6 +38,7 @@ mod quorum;
 mod quorum_loss;
 mod quorum_summary;
 mod recovery_steps;
+mod redaction;
 mod remedies;
 mod reporting;
 mod restore_problems;
@@ -58,6 +60,7 @@ pub use self::groups::group_by_cause;
 pub use self::plugin_problems::failing_plugins;
 pub use self::quorum::commits_writes;
 pub use self::quorum_summary::NO_QUORUM_HEADLINE;
+pub use self::redaction::redact;
 pub use self::reporting::{OpenProblem, ProblemChange, open_problems, reported_problems};
 pub use self::rollout::{PodAnswer, Rollout, RolloutState, WantedPod};
 pub use self::rollout_failure::FailureWatch;

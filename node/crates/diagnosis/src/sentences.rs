@@ -24,7 +24,7 @@ pub struct PluginChangeText<'a> {
 
 impl<'a> PluginChangeText<'a> {
     /// Parses what [`fmt::Display`] writes. Returns `None` for any other text.
-    fn parse(text: &'a str) -> Option<Self> {
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (plugin, rest) = text.strip_prefix("the plugin ")?.split_once(": ")?;
         let (change, caller) = rest.split_once(", by ")?;
         match change.split_once(" revision ") {

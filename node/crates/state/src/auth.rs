@@ -45,6 +45,8 @@ use self::user::User;
 
 /// The user and the role that may do everything.
 pub(crate) const ROOT: &str = "root";
+/// The role that opens the status of the cluster, without its secrets. An administrator adds it like any other role.
+pub const MONITOR_ROLE: &str = "kuorum-monitor";
 /// The longest user or role name. Names are part of record keys, which the storage engine bounds, and of keys in etcd's
 /// snapshots, where the bound is 32 KiB.
 pub const NAME_BYTES_MAX: usize = 30 << 10;

@@ -130,6 +130,8 @@ pub enum Refusal {
 
     /// Authentication or RBAC refused the request.
     Auth(auth::AuthError),
+    /// The user lacks a role that one of Kuorum's own calls needs. The text says how to grant it.
+    MissingRole(String),
     /// A plugin change was refused. Boxed, because it is larger than all other variants.
     Plugin(Box<plugins::PluginChangeError>),
 

@@ -15,12 +15,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kuorum_base::clock::{now_ms, unix_ms};
+use kuorum_base::command::Command;
 use kuorum_base::method::{Method, MethodAccess};
 use kuorum_proto::etcdserverpb::TxnRequest;
 use kuorum_state::admission::WriteRequest;
 use kuorum_state::admission::permission::PermissionCheck;
 use kuorum_state::auth::token::{SimpleTokens, TokenStatus, TokenUse};
-use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights};
+use kuorum_state::auth::{Auth, AuthError, AuthState, AuthView, Author, KeyAccess, KeyRights, MONITOR_ROLE};
 use kuorum_state::lease::LeaseId;
 use kuorum_state::refusal::Refusal;
 use kuorum_store::mvcc::key_ranges::{KeyRanges, KeySet as _};
@@ -33,6 +34,8 @@ use super::{Node, Result, logins};
 
 /// How long a call that must work without a quorum waits for the current users and roles.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// A refusal repeats no longer user name, since its text travels in a header.
+const QUOTED_NAME_BYTES_MAX: usize = 256;
 
 #[derive(Clone)]
 pub enum TokenProvider {
@@ -99,6 +102,11 @@ impl Authorization {
         self.users.as_ref().filter(|users| users.check_root(&self.author).is_err()).map(|_| &self.author)
     }
 
+    /// Whether the caller may ask for the status of the cluster.
+    pub(super) fn may_monitor(&self) -> bool {
+        self.users.as_ref().is_none_or(|users| users.check_monitor(&self.author).is_ok())
+    }
+
     /// The keys that the caller may read. Takes time for each of the user's permissions.
     pub(super) fn readable(&self) -> Result<KeyRanges> {
         match (&self.users, self.limited_user()) {
@@ -148,6 +156,25 @@ pub(super) fn readable(users: &AuthState, author: &Author) -> Result<KeyRanges> 
 /// Authenticates a caller whose answer will be cut down to the keys that it may read.
 pub(super) async fn permit_browsing(node: &Node, caller: &Caller) -> Result<Authorization> {
     permit(node, caller, |users, author| users.check_root(author).or_else(|_| users.rights(author).map(drop))).await
+}
+
+/// Requires the role root or [`MONITOR_ROLE`]. The refusal says how to grant the latter.
+pub(super) async fn permit_monitoring(node: &Node, caller: &Caller) -> Result<Authorization> {
+    match permit(node, caller, AuthState::check_monitor).await {
+        Err(Refusal::Auth(AuthError::Denied)) => Err(Refusal::MissingRole(monitor_role_advice(node, caller))),
+        result => result,
+    }
+}
+
+fn monitor_role_advice(node: &Node, caller: &Caller) -> String {
+    let user = current_user(node, caller).filter(|user| user.len() <= QUOTED_NAME_BYTES_MAX);
+    let grant = Command::RoleGrant { user: user.as_deref().unwrap_or("USER"), role: MONITOR_ROLE };
+
+    // etcdctl fails to add a role that exists.
+    let has_role = node.users.auth.view().roles().any(|role| role == MONITOR_ROLE);
+    let add = Command::RoleAdd { role: MONITOR_ROLE };
+    let commands = if has_role { format!("`{grant}`") } else { format!("`{add}` and `{grant}`") };
+    format!("the status needs the role {MONITOR_ROLE}; to grant it, root runs {commands}")
 }
 
 /// Refuses a call that needs root or an authenticated user, if the caller is not. Runs before every handler.

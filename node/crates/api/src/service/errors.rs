@@ -26,6 +26,10 @@ pub(crate) fn describe(refusal: &Refusal) -> (Code, Cow<'static, str>) {
         }
         Refusal::InvalidPlugin(message) => (Code::InvalidArgument, format!("kuorum: {message}").into()),
         Refusal::NotTrusted(message) => (Code::PermissionDenied, format!("kuorum: {message}").into()),
+        Refusal::MissingRole(message) => {
+            let (code, denied) = auth_text(AuthError::Denied);
+            (code, format!("{denied}: {message}").into())
+        }
         Refusal::Invalid(message) => (Code::InvalidArgument, format!("etcdserver: {message}").into()),
         Refusal::Auth(refused) => {
             let (code, text) = auth_text(*refused);
@@ -153,6 +157,7 @@ fn fixed(refusal: &Refusal) -> Option<(Code, &'static str)> {
         | Refusal::Level(_)
         | Refusal::InvalidPlugin(_)
         | Refusal::NotTrusted(_)
+        | Refusal::MissingRole(_)
         | Refusal::Auth(_)
         | Refusal::StreamLoginEnded(_)
         | Refusal::Plugin(_)

@@ -99,10 +99,18 @@ pub(crate) async fn run(node: Arc<Node>, opened: impl Future<Output = ()>) {
 
 pub(crate) async fn status(
     node: Arc<Node>,
-    _: Arc<Caller>,
+    caller: Arc<Caller>,
     request: ClusterStatusRequest,
 ) -> Result<ClusterStatusResponse> {
-    Ok(assess(&node, request).await)
+    let permit = authorization::permit_monitoring(&node, &caller).await?;
+    if permit.limited_user().is_none() {
+        return Ok(assess(&node, request).await);
+    }
+
+    // This status is not published: it lacks details, and its advice has an endpoint of the caller's choice.
+    let mut observation = observe(&node, request).await;
+    kuorum_diagnosis::redact(&mut observation);
+    Ok(kuorum_diagnosis::assess(observation))
 }
 
 async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {
@@ -254,6 +262,7 @@ pub(crate) async fn identity(
             health: severity.map(Into::into),
             problem: problem.filter(|_| is_root),
             group: group.filter(|_| is_root),
+            may_monitor: permit.may_monitor(),
             user: permit.author.user,
             is_root,
             member,

@@ -63,6 +63,12 @@ impl AuthState {
         if user.is_root() { Ok(()) } else { Err(AuthError::Denied) }
     }
 
+    /// Requires the root role or [`super::MONITOR_ROLE`]. The user's present roles count, whatever the age of its token.
+    pub fn check_monitor(&self, author: &Author) -> Result<(), AuthError> {
+        let has_role = self.users.get(&author.user).is_some_and(|user| user.has_role(super::MONITOR_ROLE));
+        if has_role { Ok(()) } else { self.check_root(author) }
+    }
+
     pub fn check_authenticated(&self, author: &Author) -> Result<(), AuthError> {
         if self.is_enabled && author.revision == 0 { Err(AuthError::NoName) } else { Ok(()) }
     }

@@ -3,6 +3,7 @@
 //! Other users of the machine can reach the port. So a call needs the secret of this process, which a page gets in
 //! exchange for a link that works once. A link stays in the browser's history, and the secret does not.
 
+mod on_demand;
 mod upstream;
 
 use std::cell::RefCell;
@@ -68,8 +69,10 @@ pub(super) fn execute(ConsoleArgs { port, output, cluster }: ConsoleArgs) -> Res
         output::say("Open this link. It works once. To stop the console: Ctrl-C");
         proxy.print_new_link();
         let mut connections = FuturesUnordered::new();
+        let mut renewing = std::pin::pin!(proxy.upstream.keep_renewing());
         loop {
             tokio::select! {
+                never = &mut renewing => match never {},
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
                     connections.push(proxy.serve(accepted.context("the console can't accept a connection")?.0));
                 }

@@ -17,6 +17,7 @@ use anyhow::Result;
 use clap::{Args, ValueEnum};
 use kuorum_base::clock::date;
 use kuorum_client::access::ClusterFlags;
+use kuorum_client::connection::ClusterEndpoints;
 use kuorum_client::exit_code;
 use kuorum_client::output::{self, OutputFormat};
 use kuorum_diagnosis::{group_by_cause, sentence_of};
@@ -123,6 +124,13 @@ fn show_table(status: &mut ClusterStatusResponse, detail: Detail, event_count: O
     for line in problems::lines(&status.groups, detail) {
         output::line(&line);
     }
+}
+
+/// Returns the status that this command would show.
+pub(super) async fn best_status(members: &ClusterEndpoints) -> Result<ClusterStatusResponse> {
+    let mut status = survey::survey(members).await?.status;
+    status.groups = group_by_cause(&status);
+    Ok(status)
 }
 
 fn severity_text(severity: Severity) -> &'static str {

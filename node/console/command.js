@@ -34,7 +34,7 @@ function Copyable({ label, text }) {
 async function endpointOf(identity, signal) {
   if (!isProxied()) return location.origin;
   const status = identity.is_root ? await call('Monitor/Status', {}, { signal }) : undefined;
-  return status?.members.find((member) => member.id === status.member_id)?.client_urls?.[0];
+  return status?.members?.find((member) => member.id === status.member_id)?.client_urls?.[0];
 }
 
 /** The part of a plugin's description that a command needs to run it. @param {string} name @param {AbortSignal} signal */

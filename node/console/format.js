@@ -26,6 +26,9 @@ export function decimal(value) {
   return value < 0.05 ? '<0.1' : value.toFixed(1);
 }
 
+/** @param {number} micros */
+export const latency = (micros) => `${decimal(micros / 1000)} ms`;
+
 /** @param {WireNumber} part @param {WireNumber} whole */
 export function percent(part, whole) {
   const share = (100 * number(part)) / Math.max(1, number(whole));

@@ -37,26 +37,34 @@ export interface Diff { keys?: KeyDifference[]; next?: Base64; created?: Int64; 
 export interface Identity {
   auth_enabled?: boolean; user?: string; is_root?: boolean; member?: string; readable?: { key: Base64; range_end: Base64 }[];
   writable?: { key?: Base64; range_end: Base64 }[]; knows_writable?: boolean; is_stalled?: boolean; health?: string; problem?: Problem;
+  group?: ProblemGroup; may_monitor?: boolean;
 }
-export interface Problem { severity: string; code: string; member?: string; text: string; advice: string; steps?: string[] }
+export interface Problem { severity: string; code: string; member?: string; text: string; advice: string; steps?: string[]; steps_title?: string; plugin?: string }
+export interface ProblemGroup {
+  severity: string; code: string; members?: string[]; headline: string; facts?: string[]; fix?: string; problems?: Problem[];
+  consequences?: Problem[];
+}
 export interface LoadPoint {
   age_ms?: Int64; calls?: Int64; span_ms?: Int64; write_p99_us?: number; fsync_p99_us?: number; db_bytes?: Int64; errors?: Int64;
+  cpu_ms?: Int64; resident_bytes?: Int64; disk_free_bytes?: Int64; connections?: Int64; peer_round_trip_us?: number;
 }
 export interface Report {
   revision?: Int64; keys?: Int64; db_bytes?: Int64; in_use_bytes?: Int64; quota_bytes?: Int64; disk_free_bytes?: Int64;
   is_defragmenting?: boolean; uptime_ms?: Int64; standings?: Standing[]; load?: LoadPoint[]; backups?: { last?: Backup };
-  certificates?: { role: string; subject?: string; not_after_s?: Int64 }[]; history_bytes?: Int64;
+  certificates?: { role: string; subject?: string; not_after_s?: Int64 }[]; history_bytes?: Int64; term?: Int64; applied?: Int64;
+  cores?: number; memory_limit_bytes?: Int64; connections?: { open?: Int64; limit?: Int64 }; unconnected?: Int64[];
+  peer_latencies?: { id: Int64; round_trip_us?: number }[];
 }
 export interface Member {
   id: Int64; name: string; is_learner?: boolean; is_leader?: boolean; is_reachable?: boolean; client_urls?: string[];
   version?: string; commit?: string; lag?: Int64; report?: Report; peer_urls?: string[]; seen_ms?: Int64; last_load?: LoadPoint[];
-  state_json?: string; is_standby?: boolean; standby_lag_ms?: Int64;
+  state_json?: string; is_standby?: boolean; standby_lag_ms?: Int64; hour_load?: LoadPoint[];
 }
 export interface Status {
-  health?: string; problems?: Problem[]; cluster_id: Int64; member_id: Int64; members: Member[]; now_ms: Int64;
+  health?: string; problems?: Problem[]; groups?: ProblemGroup[]; cluster_id?: Int64; member_id?: Int64; members?: Member[]; now_ms?: Int64;
   policies?: { name: string; mode: string }[]; last_backup?: Backup; last_verified_backup?: Backup; backups_read_ms?: Int64;
   history?: { id: Int64 };
-  events?: { at_ms: Int64; kind: string; text: string; sentence?: string }[];
+  events?: { at_ms: Int64; kind: string; text: string; sentence?: string; is_folded?: boolean }[];
 }
 export interface Counts { calls?: Int64; reads?: Int64; writes?: Int64; written_bytes?: Int64; errors?: Int64 }
 export interface Caller { user?: string; certificate?: string; address?: string }
@@ -150,6 +158,7 @@ export interface Responses {
   'Plugins/Trial': Trial;
   'Plugins/SetMode': object;
   'Plugins/Rollback': object;
+  'Plugins/Export': { chunk?: Base64 };
   'Plugins/Tail': TailLine;
   'Backups/Take': { backup: Backup };
   'Backups/List': Backups;

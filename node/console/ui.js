@@ -32,11 +32,11 @@ export const StaleNotice = ({ data }) =>
 /** @param {{ children: View }} props */
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 
-/** The server's texts begin in lower case, and have no full stop. Commands in them stand in backticks. @param {string} text */
-export function sentence(text) {
-  const whole = visible(text).replace(/^./, (first) => first.toUpperCase()).replace(/[^.]$/, '$&.');
-  return whole.split('`').map((part, at) => (at % 2 === 1 ? html`<code>${part}</code>` : part));
-}
+/** Commands in the server's texts stand in backticks. @param {string} text */
+export const withCommands = (text) => visible(text).split('`').map((part, at) => (at % 2 === 1 ? html`<code>${part}</code>` : part));
+
+/** The server's texts begin in lower case, and have no full stop. @param {string} text */
+export const sentence = (text) => withCommands(text.replace(/^./, (first) => first.toUpperCase()).replace(/[^.]$/, '$&.'));
 
 /** @param {{ error?: CallError, isWrite?: boolean }} props */
 export function Failure({ error, isWrite }) {
@@ -48,7 +48,7 @@ export function Failure({ error, isWrite }) {
   if (error.isUnavailable) {
     return html`<${Notice} tone="warning" title=${error.isDisconnected ? 'Disconnected.' : 'Unavailable.'}>${sentence(message)} Trying again.<//>`;
   }
-  return html`<${Notice} tone="critical" title=${error.isDenied || isWrite ? 'Refused:' : 'Failed:'}>${message}<//>`;
+  return html`<${Notice} tone="critical" title=${error.isDenied || isWrite ? 'Refused:' : 'Failed:'}>${error.isDenied && !isWrite ? withCommands(message) : message}<//>`;
 }
 
 /**

@@ -2,20 +2,22 @@
 
 import { useCall } from '../api.js';
 import { visible } from '../bytes.js';
-import { Chart } from '../chart.js';
-import { count, decimal, duration, enumName, hexId, number, percent, plural, size, time } from '../format.js';
+import { Charts, MEASURES } from '../chart.js';
+import { count, duration, enumName, hexId, number, percent, plural, size, time } from '../format.js';
+import { Problems, groupsOf } from '../problems.js';
 import { href } from '../route.js';
-import { Badge, Bar, Card, Empty, Notice, StaleNotice, Table, html, sentence, whenLoaded } from '../ui.js';
+import { Badge, Bar, Card, Empty, StaleNotice, Table, html, whenLoaded } from '../ui.js';
 import { CallerTable, Missing, RefusalTable } from './activity.js';
+import { MemberLink, Role, buildOf } from './member.js';
 import { LargestTable, useLargest } from './space.js';
 
 /** @typedef {import('../messages.js').Status} Status */
-/** @typedef {import('../messages.js').LoadPoint} LoadPoint */
 
 const STATUS_MS = 2_000;
 const TOP_MS = 5_000;
 const ROWS = 5;
 const NEAR_END_MS = 2 * 86_400_000;
+const CHARTS = [MEASURES.requests, MEASURES.errors, MEASURES.writes, MEASURES.fsyncs, MEASURES.size];
 
 /** @type {Status | undefined} */
 let lastStatus;
@@ -27,17 +29,29 @@ export const otherMembers = () =>
     return url && id !== lastStatus?.member_id ? [[name, url]] : [];
   });
 
-export function Overview() {
-  const status = useCall('Monitor/Status', { with_load: true, with_events: true }, STATUS_MS);
+/** @param {{ params: import('../route.js').Params, identity?: import('../messages.js').Identity }} props In an outage, the user may be unknown. */
+export function Overview({ params, identity }) {
+  const status = useCall('Monitor/Status', { with_events: true }, STATUS_MS);
+  lastStatus = status.data ?? lastStatus;
+  // Without a serving member, the status has only what the members say of themselves.
+  const hasReports = Boolean(status.data?.member_id);
+  const draw = (/** @type {Status} */ data) => html`<${Health} status=${data} isStale=${Boolean(status.error)} />
+    <${Problems} groups=${groupsOf(data)} />
+    ${data.members && html`<${Members} status=${data} members=${data.members} />`}
+    ${hasReports && html`<${Tiles} status=${data} hasLinks=${Boolean(identity?.is_root)} />`}`;
+  return html`${!status.data && html`<h1>Overview</h1>`}
+    ${whenLoaded(status, draw)}
+    ${hasReports && html`<${Charts} view="overview" params=${params} measures=${CHARTS} /><${Events} status=${status.data} />`}
+    ${hasReports && identity?.is_root && html`<${Usage} />`}`;
+}
+
+/** What the keys and the callers of the whole cluster do, which only root may see. */
+function Usage() {
   const top = useCall('Monitor/Top', { limit: ROWS }, TOP_MS);
   const refusals = useCall('Monitor/Refusals', {}, TOP_MS);
   const largest = useLargest('', ROWS);
-  lastStatus = status.data ?? lastStatus;
   const more = (/** @type {string} */ view, /** @type {string} */ text) => html`<a href=${href(view)}>${text}</a>`;
   return html`
-    ${!status.data && html`<h1>Overview</h1>`}
-    ${whenLoaded(status, (data) => html`<${Health} status=${data} isStale=${Boolean(status.error)} /><${Tiles} status=${data} /><${Members} status=${data} />
-      <${Charts} status=${data} /><${Events} status=${data} />`)}
     <div class="columns">
       <${Card} title="Largest prefixes" aside=${more('space', 'Map of the space')}>
         <${StaleNotice} data=${largest.data} />
@@ -56,36 +70,16 @@ export function Overview() {
 function Health({ status, isStale }) {
   const health = isStale ? 'unknown' : enumName(status.health, 'ok');
   const title = { ok: 'The cluster is healthy', warning: 'The cluster needs attention', unknown: 'The health is unknown' }[health];
-  // Problems with one remedy share a notice.
-  const problems = status.problems ?? [];
-  const notices = [...new Set(problems.map((problem) => problem.advice))].map((advice) => {
-    const same = problems.filter((problem) => problem.advice === advice);
-    return html`<${Notice} tone=${enumName(same[0].severity, 'note')} title=${headlines(same)}>${sentence(advice)}
-      ${same[0].steps && html`<ol>${same[0].steps.map((step) => html`<li>${sentence(step)}</li>`)}</ol>`}<//>`;
-  });
+  const isCutOff = status.member_id && status.problems?.[0]?.code === 'no-quorum';
   return html`<div class="heading">
-      <h1><i class="dot ${health}" />${title ?? `${problems[0]?.code === 'no-quorum' ? 'This member' : 'The cluster'} is failing requests`}</h1>
-      <span class="muted">cluster ${hexId(status.cluster_id)}${status.history && `, history ID ${hexId(status.history.id)}`}</span>
-    </div>
-    ${notices}`;
+    <h1><i class="dot ${health}" />${title ?? `${isCutOff ? 'This member' : 'The cluster'} is failing requests`}</h1>
+    ${status.cluster_id && html`<span class="muted">cluster ${hexId(status.cluster_id)}${status.history && `, history ID ${hexId(status.history.id)}`}</span>`}
+  </div>`;
 }
-
-/** A line for each problem. A certificate that several members share gets one line. @param {import('../messages.js').Problem[]} problems */
-function headlines(problems) {
-  const lines = problems.flatMap((problem) => {
-    const same = problems.filter(({ text }) => text === problem.text && text.startsWith('its '));
-    if (same.length < 2) return [headline(problem)];
-    return same[0] === problem ? [sentence(`Members ${same.map(({ member }) => member).join(', ')}: ${problem.text.replace('its', 'their')}`)] : [];
-  });
-  return lines.length === 1 ? lines[0] : lines.map((line) => html`<span class="block">${line} </span>`);
-}
-
-/** @param {import('../messages.js').Problem} problem */
-export const headline = ({ member, text }) => sentence(member ? `Member ${member}${/^(its|the|revision) /.test(text) ? ':' : ''} ${text}` : text);
 
 /** @param {{ status: Status }} props */
 function Events({ status: { events = [], now_ms: now } }) {
-  const rows = events.map(({ at_ms: at, kind, text, sentence: worded }) =>
+  const rows = events.filter((event) => !event.is_folded).map(({ at_ms: at, kind, text, sentence: worded }) =>
     [`${duration(number(now) - number(at))} ago`, time(at), html`<${Badge}>${kind}<//>`, visible(worded ?? text)]);
   return html`<${Card} title="Events" aside="the newest first">
     ${rows.length === 0 ? html`<${Empty}>No member has reported one.<//>`
@@ -96,9 +90,9 @@ function Events({ status: { events = [], now_ms: now } }) {
 /** The tone of the worst problem with the store's size. @param {Status} status */
 const sizeTone = ({ problems }) => enumName(problems?.find(({ code }) => code === 'quota' || code === 'alarm-nospace')?.severity, '');
 
-/** @param {{ status: Status }} props */
-function Tiles({ status }) {
-  const reports = status.members.flatMap((member) => member.report ?? []);
+/** @param {{ status: Status, hasLinks: boolean }} props */
+function Tiles({ status, hasLinks }) {
+  const reports = (status.members ?? []).flatMap((member) => member.report ?? []);
   const most = (/** @type {'revision' | 'db_bytes'} */ field) => reports.toSorted((a, b) => number(b[field]) - number(a[field]))[0] ?? {};
   const [newest, fullest] = [most('revision'), most('db_bytes')];
   const modes = (status.policies ?? []).map((policy) => enumName(policy.mode, 'off'));
@@ -113,35 +107,18 @@ function Tiles({ status }) {
     ['policies', 'Policies', `${enforced} enforced`, `${modes.length - enforced} in shadow`],
     ['backups', 'Last verified backup', verified ? age(verified) : 'None', last ? `last backup ${age(last)}${read}` : 'no backup is known'],
   ];
-  return html`<div class="tiles">${tiles.map(([view, name, value, detail, tone = '']) => html`<a class="card ${tone}" href=${href(view)}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
-}
-
-/** @param {{ status: Status }} props */
-function Charts({ status: { members } }) {
-  const millis = (/** @type {number} */ micros) => `${decimal(micros / 1000)} ms`;
-  /** @type {[string, (point: LoadPoint) => number | undefined, (value: number) => string][]} */
-  const charts = [
-    ['Requests per second', (point) => (1000 * number(point.calls)) / Math.max(1, number(point.span_ms)), decimal],
-    ['Errors per second', (point) => (1000 * number(point.errors)) / Math.max(1, number(point.span_ms)), decimal],
-    ['Write latency, p99', (point) => point.write_p99_us, millis],
-    ['WAL fsync, p99', (point) => point.fsync_p99_us, millis],
-    ['Database size', (point) => number(point.db_bytes), size],
-  ];
-  return html`<div class="charts">${charts.map(([title, valueOf, format]) =>
-    html`<${Chart} title=${title} members=${members} valueOf=${valueOf} format=${format} isBytes=${format === size} />`)}</div>`;
+  return html`<div class="tiles">${tiles.map(([view, name, value, detail, tone = '']) => html`<a class="card ${tone}" href=${hasLinks ? href(view) : null}><span>${name}</span><b>${value}</b><small>${detail}</small></a>`)}</div>`;
 }
 
 /** A certificate may live for hours, so a near end has its time of day. @param {number} endMs @param {number} nowMs */
 const endText = (endMs, nowMs) => (endMs - nowMs < NEAR_END_MS ? time(endMs) : time(endMs).slice(0, 10));
 
-/** @param {{ status: Status }} props */
-function Members({ status }) {
+/** @param {{ status: Status, members: import('../messages.js').Member[] }} props */
+function Members({ status, members }) {
   const row = (/** @type {import('../messages.js').Member} */ member) => {
     const { report } = member;
-    const role = member.is_leader ? 'leader' : member.is_standby ? 'standby' : member.is_learner ? 'learner' : 'follower';
-    const silence = member.state_json && JSON.parse(member.state_json).phase !== 'running' ? 'waiting' : 'unreachable';
     const ends = report?.certificates?.map((certificate) => number(certificate.not_after_s) * 1000) ?? [];
-    const seen = member.seen_ms ? `last seen ${duration(number(status.now_ms) - number(member.seen_ms))} ago` : 'not seen since this member started';
+    const seen = member.seen_ms ? `last seen ${duration(number(status.now_ms) - number(member.seen_ms))} ago` : status.member_id && 'not seen since this member started';
     const figures = report && [
       member.is_standby && member.standby_lag_ms ? `${(number(member.standby_lag_ms) / 1000).toFixed(1)} s` : count(member.lag),
       html`${size(report.db_bytes)}${report.quota_bytes && html`<span class=${sizeTone(status)}><${Bar} part=${report.db_bytes} whole=${report.quota_bytes} /></span>`}`,
@@ -150,16 +127,15 @@ function Members({ status }) {
       duration(report.uptime_ms),
     ];
     return [
-      html`<b>${visible(member.name)}</b> <small class="muted optional">${hexId(member.id)}</small>
-        ${!report && html`<small class="muted block">${visible(member.peer_urls?.join(', '))}, ${seen}</small>`}`,
-      html`<${Badge} tone=${!member.is_reachable ? 'critical' : member.is_leader ? 'accent' : ''}>${member.is_reachable ? role : silence}<//>
-        ${report?.is_defragmenting && html` <${Badge}>defragmenting<//>`}`,
-      member.version ? visible(`${member.version} (${member.commit?.slice(0, 7)})`) : '–',
+      html`<${MemberLink} member=${member} /> <small class="muted optional">${member.id && hexId(member.id)}</small>
+        ${!report && html`<small class="muted block">${[visible(member.peer_urls?.join(', ')), seen].filter(Boolean).join(', ')}</small>`}`,
+      html`<${Role} member=${member} />${report?.is_defragmenting && html` <${Badge}>defragmenting<//>`}`,
+      buildOf(member),
       ...(figures ?? Array(5).fill('–')),
     ];
   };
-  const reachable = status.members.filter((member) => member.is_reachable).length;
-  return html`<${Card} title="Members" aside="${reachable} of ${plural(status.members.length, 'member')} answer">
-    <${Table} label="Members" columns=${['*Member', 'Role', 'Build?', '>Lag', '>Size', '>Disk free?', '>Certificates until?', '>Up?']} rows=${status.members.map(row)} />
+  const answering = members.filter((member) => member.is_reachable || member.state_json).length;
+  return html`<${Card} title="Members" aside="${answering} of ${plural(members.length, 'member')} answer">
+    <${Table} label="Members" columns=${['*Member', 'Role', 'Build?', '>Lag', '>Size', '>Disk free?', '>Certificates until?', '>Up?']} rows=${members.map(row)} />
   <//>`;
 }

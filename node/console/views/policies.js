@@ -1,7 +1,7 @@
 // The plugins, and one plugin with its revisions, its verdicts, and the buttons that change its mode.
 
-import { call, useAction, useCall, useStream } from '../api.js';
-import { fromText, fromWire, show, toHex, visible } from '../bytes.js';
+import { call, stream, useAction, useCall, useLoad, useStream } from '../api.js';
+import { fromText, fromWire, show, showLines, toHex, visible } from '../bytes.js';
 import { Command } from '../command.js';
 import { enumName, number, plural, size, time, timeOfDay } from '../format.js';
 import { href } from '../route.js';
@@ -20,6 +20,9 @@ const POLL_MS = 2_000;
 /** The history reaches back a month, with this many plans, verdicts and log lines of each member. */
 const HISTORY_MS = 30 * 86_400_000;
 const HISTORY_LINES_MAX = 10;
+/** A script has at most this size, and does not begin as a component does. */
+const SCRIPT_BYTES_MAX = 1 << 20;
+const WASM_MAGIC = '\0asm';
 /** Each change with the mode that it sets, and its effect. */
 const CHANGES = {
   Activate: ['PLUGIN_MODE_ENFORCE', 'All members will enforce it, from the next write on.'],
@@ -134,8 +137,31 @@ function RevisionCard({ slot, revision, seen, members, ask }) {
     ]} />
     ${isSecret('', config) && !isShown ? html`<${Hidden} onShow=${() => setShown(true)} />`
       : html`<pre class="value config" tabindex="0" aria-label="Configuration">${linesOf(config, 'json')}</pre>`}
+    <${Script} name=${name} revision=${revision} />
     <div class="buttons">${verbs.filter((verb) => CHANGES[verb][0] !== mode).map((verb) => html`<button onClick=${() => ask(verb, revision)}>${verb}…</button>`)}</div>
   <//>`;
+}
+
+/** The source of a revision, or null if it is compiled. @param {string} name @param {Revision} revision @param {AbortSignal} signal */
+async function scriptOf(name, revision, signal) {
+  if (number(revision.component_bytes) > SCRIPT_BYTES_MAX) return null;
+  let source = '';
+  for await (const { chunk } of stream('Plugins/Export', [{ name, revision: revision.number }], signal)) source += fromWire(chunk);
+  return source.startsWith(WASM_MAGIC) ? null : source;
+}
+
+/** The lines have numbers, since a failure names its line. @param {{ name: string, revision: Revision }} props */
+function Script({ name, revision }) {
+  const [isShown, setShown] = useState(false);
+  const draw = (/** @type {string | null} */ source) => {
+    if (source === null) return html`<p class="muted">This is a compiled component, which has no script to show.</p>`;
+    if (isSecret('', source) && !isShown) return html`<${Hidden} onShow=${() => setShown(true)} />`;
+    const lines = showLines(source.replaceAll('\r\n', '\n').replace(/\n$/, '')).split('\n');
+    return html`<div class="value script" tabindex="0">
+      <pre class="muted" aria-hidden="true">${lines.map((_, at) => at + 1).join('\n')}</pre><pre aria-label="Script">${lines.join('\n')}</pre>
+    </div>`;
+  };
+  return whenLoaded(useLoad((signal) => scriptOf(name, revision, signal), [name, revision.sha256]), draw);
 }
 
 /** The last failure of a revision on any member, its likely mistakes, and its notices. @param {{ standing?: Standing }} props */

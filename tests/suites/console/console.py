@@ -2,7 +2,7 @@
 """The console in headless Chromium, against three members. Takes the arguments of unittest, such as `-k login`.
 
 The tests find things as a user does, by role and label. Each also fails on an error of a script, on a violation of the content
-security policy, and on a request to another origin.
+security policy, and on a request to another origin. With CONSOLE_SCREENSHOTS=DIR, the tests of layouts save what they see.
 """
 
 import base64
@@ -25,7 +25,7 @@ import urllib.parse
 import urllib.request
 
 from kuorum import Cluster, free_port, wait_for
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import Locator, expect, sync_playwright
 
 KUORUM = os.environ["KUORUM_BIN"]
 # An unoptimized member takes many seconds to compile a plugin.
@@ -33,6 +33,7 @@ PATIENCE_MS = 60_000
 # The browser competes with the members for the CPU. A stall must not cause an election, which would fail requests.
 ELECTION_TIMEOUT = "--election-timeout=3000"
 BROWSER_FLAGS = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+SCREENSHOTS = os.environ.get("CONSOLE_SCREENSHOTS")
 MARKUP = '<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>'
 
 
@@ -116,7 +117,26 @@ class ConsoleTest(unittest.TestCase):
     def refusal(self, key, value, member=1):
         with self.assertRaises(urllib.error.HTTPError) as refused:
             self.put(key, value, member)
-        return json.load(refused.exception)["message"]
+        with refused.exception as answer:
+            return json.load(answer)["message"]
+
+    def problems(self) -> Locator:
+        return self.page.get_by_role("list", name="Problems").locator("summary")
+
+    def save_screenshot(self, name: str) -> None:
+        if SCREENSHOTS:
+            self.page.screenshot(path=f"{SCREENSHOTS}/{name}.png")
+
+    def start_proxy(self, *flags: str) -> subprocess.Popen[str]:
+        """Starts `kuorum console` for all members. Its first line is a link."""
+        port = free_port()
+        endpoints = ",".join(f"127.0.0.1:{port}" for port in self.cluster.ports)
+        arguments = [KUORUM, "console", f"--port={port}", f"--endpoints={endpoints}", *flags]
+        command = subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
+        self.enterContext(command)
+        self.addCleanup(command.kill)
+        self.origin = f"http://127.0.0.1:{port}"
+        return command
 
     def log_in(self, user, password):
         self.page.get_by_label("User").fill(user)
@@ -561,6 +581,7 @@ class Policies(ConsoleTest):
         self.page.get_by_label("Component").set_input_files(self.home / "admission-guard.wasm")
         self.load(10)
         expect(self.card("Candidate: revision 1")).to_contain_text("n2: ok")
+        expect(self.card("Candidate: revision 1")).to_contain_text("This is a compiled component")
 
         self.change("Candidate", "Shadow")
         self.put(f"/{MARKUP}", "x" * 11, member=2)
@@ -608,6 +629,8 @@ class Policies(ConsoleTest):
         self.page.get_by_label("Component").set_input_files({"name": "keep.js", "mimeType": "", "buffer": script.encode()})
         self.click("button", "Load as candidate")
         expect(self.card("Candidate: revision 1")).to_contain_text("n2: ok", timeout=600_000)
+        expect(self.page.get_by_label("Script")).to_have_js_property("textContent", script)
+        self.save_screenshot("policy")
         self.click("button", "Activate…", self.card("Candidate"))
         expect(self.dialog).to_contain_text(failure)
         expect(self.dialog.get_by_role("button", name="Activate")).to_be_disabled()
@@ -649,6 +672,8 @@ class Users(ConsoleTest):
         expect(self.card("Undo")).to_contain_text("You may not write these keys.")
         expect(self.card("Writes")).to_contain_text("/teams/a/")
         expect(self.main).not_to_contain_text("hidden")
+        self.open("overview")
+        expect(self.main.locator("code")).to_have_text(["etcdctl role add kuorum-monitor", re.compile("^etcdctl user grant-role '<img")])
         for view, params in (("keys", {"prefix": "/teams/hidden/"}), ("key", {"key": "/hidden"}), ("policies", {})):
             self.open(view, **params)
             expect(self.main).to_contain_text("Refused")
@@ -669,7 +694,7 @@ class Users(ConsoleTest):
         expect(self.main).to_contain_text("The cluster is healthy")
         expect(self.card("Refused writes")).to_contain_text(re.compile("/teams/a/one.*permission denied.*<img src=x"))
         self.cluster.members[2].kill()
-        expect(self.main).to_contain_text("Member n2 does not answer.")
+        expect(self.problems().first).to_contain_text("Down or unreachable (member n2)")
         expect(self.card("Members")).to_contain_text(re.compile(r"http://127\S+, last seen"))
         self.open("policies")
         expect(self.main.get_by_role("link", name="What to do")).to_be_visible()
@@ -680,7 +705,7 @@ class Users(ConsoleTest):
         self.cluster.members[0].kill()
         expect(self.main).to_contain_text("Disconnected.")
         expect(self.main).to_contain_text("The health is unknown")
-        expect(self.main.get_by_role("link", name="n1")).to_have_attribute("href", re.compile(f":{self.cluster.ports[1]}/console/"))
+        expect(self.main.get_by_role("alert").get_by_role("link", name="n1")).to_have_attribute("href", re.compile(f":{self.cluster.ports[1]}/console/"))
         self.cluster.members[0].start()
         # The token survives a restart, but not a new password.
         expect(self.main).to_contain_text("The cluster is healthy")
@@ -739,6 +764,111 @@ class Outage(ConsoleTest):
         expect(self.main).not_to_contain_text("Possibly stale.")
 
 
+class OnCall(ConsoleTest):
+    """A user with the monitoring role diagnoses three faults, and then a lost quorum."""
+
+    def test_the_monitoring_role_from_three_faults_to_a_lost_quorum(self) -> None:
+        self.page.set_viewport_size({"width": 1280, "height": 800})
+        self.put("/CANARY", "CANARY" * 200_000)
+        self.cause_three_faults()
+        self.open()
+        self.log_in("root", "secret")
+        self.check_the_first_screen("root")
+        expect(self.card("Largest prefixes")).to_contain_text("CANARY")
+
+        self.click("button", "Log out")
+        self.log_in("olga", "hers")
+        self.check_the_first_screen("monitor")
+        expect(self.page.get_by_label("Sections").get_by_role("link")).to_have_text(["Overview"])
+        self.assertNotRegex(self.page.content(), f"CANARY|{self.home}/backups")
+        self.check_the_page_of_a_member()
+        self.check_the_rows_of_an_older_member()
+        self.check_the_command_without_a_quorum()
+
+    def cause_three_faults(self) -> None:
+        """The backups vanish, the store exceeds its quota, and a member dies."""
+        endpoints = f"--endpoints={self.origin}"
+        subprocess.run([KUORUM, "backup", "now", endpoints], check=True, capture_output=True)
+        for call, request in (
+            ("user/add", {"name": "root", "password": "secret"}),
+            ("user/grant", {"user": "root", "role": "root"}),
+            ("user/add", {"name": "olga", "password": "hers"}),
+            ("role/add", {"name": "kuorum-monitor"}),
+            ("user/grant", {"user": "olga", "role": "kuorum-monitor"}),
+        ):
+            self.cluster.ask(0, f"auth/{call}", **request)
+        subprocess.run([KUORUM, "quota", "set", "1MiB", endpoints], check=True, capture_output=True, stdin=subprocess.DEVNULL)
+        self.assertIn("database space exceeded", self.refusal("/more", "v", member=0))
+        (self.home / "backups").rename(self.home / "unmounted")
+        self.cluster.members[2].kill()
+        wait_for("a survivor leads", self.cluster.has_leader, 60)
+        self.cluster.ask(0, "auth/enable")
+
+    def check_the_first_screen(self, name: str) -> None:
+        for fault in ("store is full", "backup", "down or unreachable"):
+            expect(self.problems().filter(has_text=fault).first).to_be_visible()
+        members = self.page.get_by_role("table", name="Members").locator("tbody tr")
+        expect(members).to_have_count(3)
+        for row in (self.page.get_by_role("list", name="Problems"), *members.all()):
+            expect(row).to_be_in_viewport(ratio=1)
+        self.assertEqual(self.page.evaluate("scrollY"), 0)
+        expect(self.main.locator(".loading")).to_have_count(0)
+        self.save_screenshot(f"three-faults-{name}")
+
+        advice = self.main.get_by_text("etcdctl alarm disarm").last
+        expect(advice).to_be_hidden()
+        self.problems().filter(has_text="store is full").press("Enter")
+        expect(advice).to_be_visible()
+        self.problems().filter(has_text="backup").first.click()
+        self.save_screenshot(f"expanded-{name}")
+        self.check_on_a_phone(f"expanded-{name}")
+
+    def check_on_a_phone(self, name: str) -> None:
+        self.page.set_viewport_size({"width": 390, "height": 800})
+        self.assertEqual(self.page.evaluate("document.documentElement.scrollWidth"), 390)
+        self.save_screenshot(f"{name}-390")
+        self.page.set_viewport_size({"width": 1280, "height": 800})
+
+    def check_the_page_of_a_member(self) -> None:
+        self.click("link", "n1", self.card("Members"))
+        for tile, text in (("CPU", r"\d%of one core"), ("Memory", r"\d [MG]iB.*% of \d"), ("Disk", r"iB free"), ("Connections", r"\dof \d")):
+            expect(self.page.get_by_role("group", name=tile)).to_have_text(re.compile(text))
+        peers = self.page.get_by_role("table", name="Peers").locator("tbody tr")
+        expect(peers).to_have_text([re.compile(r"^n0.*\d ms.*\d ms$"), re.compile("^n2.*not connected")])
+        expect(self.problems().filter(has_text="down or unreachable")).to_have_count(0)
+        expect(self.page.get_by_role("img", name="Resident memory, over the last 1 hour").locator(".line")).to_have_attribute("d", re.compile("^M"))
+        self.click("link", "5 min")
+        expect(self.page.get_by_role("img", name="CPU, of one core, over the last 5 min").locator(".line")).to_have_attribute("d", re.compile("L"))
+        self.save_screenshot("member")
+        self.check_on_a_phone("member")
+
+        self.click("link", "n2", self.card("Peers"))
+        expect(self.problems()).to_have_text([re.compile("Down or unreachable")])
+
+    def check_the_rows_of_an_older_member(self) -> None:
+        problems = [{"severity": "SEVERITY_WARNING", "code": "lag", "member": name, "text": MARKUP, "advice": "wait"} for name in "ab"]
+        self.page.route("**/Monitor/Status", lambda route: route.fulfill(json={"problems": problems}))
+        self.open("overview")
+        expect(self.problems()).to_have_text([f"warningMember {name} {MARKUP}" for name in "ab"])
+        self.page.unroute_all(behavior="wait")
+
+    def check_the_command_without_a_quorum(self) -> None:
+        """The first endpoint is down, and the second has no quorum, so no password can be checked."""
+        self.page.goto("about:blank")
+        self.cluster.members[0].kill()
+        command = self.start_proxy("--user=olga:hers")
+        self.page.goto(command.stdout.readline().strip())
+        expect(self.problems().first).to_contain_text("quorum")
+        members = self.page.get_by_role("table", name="Members").locator("tbody tr")
+        expect(members).to_have_text([re.compile("n0.*unreachable"), re.compile("n1.*no leader"), re.compile("n2.*unreachable")])
+        self.save_screenshot("no-quorum")
+        self.check_on_a_phone("no-quorum")
+
+        self.cluster.members[2].start()
+        expect(self.page.get_by_role("banner")).to_contain_text("olga")
+        expect(self.card("Members")).to_contain_text("2 of 3 members answer")
+
+
 class Proxy(ConsoleTest):
     """`kuorum console`, for members that have no console and demand a client certificate."""
 
@@ -759,18 +889,12 @@ class Proxy(ConsoleTest):
         return SecuredCluster(cls.home, 3, pair=cls.pair)
 
     def test_a_link_works_once_and_the_console_outlives_a_member(self):
-        endpoints = ",".join(f"127.0.0.1:{port}" for port in self.cluster.ports)
-        port = free_port()
-        flags = [f"--endpoints={endpoints}", f"--cacert={self.pair[0]}", f"--cert={self.pair[0]}", f"--key={self.pair[1]}"]
-        command = subprocess.Popen([KUORUM, "console", f"--port={port}", *flags], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True)
-        self.enterContext(command)
-        self.addCleanup(command.kill)
-        link, self.origin = command.stdout.readline().strip(), f"http://127.0.0.1:{port}"
+        command = self.start_proxy(f"--cacert={self.pair[0]}", f"--cert={self.pair[0]}", f"--key={self.pair[1]}")
+        link = command.stdout.readline().strip()
         self.open()
         expect(self.main).to_contain_text("open the last link")
         self.page.goto(link)
-        expect(self.main).to_contain_text("Members n0, n1, n2: their client port's certificate (CN=operator) expires within 9 days")
-        self.assertEqual(self.main.inner_text().count("expires within"), 1)
+        expect(self.problems().filter(has_text="certificate")).to_have_text([re.compile("expires.*n0, n1, n2")])
         self.assertNotIn("link", self.page.url)
         second = self.page.context.new_page()
         second.goto(link)

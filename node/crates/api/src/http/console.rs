@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = files![
     "diff.js",
     "format.js",
     "kubernetes.js",
+    "problems.js",
     "route.js",
     "ui.js",
     "value.js",
@@ -55,6 +56,7 @@ const FILES: &[(&str, &str)] = files![
     "views/keys.js",
     "views/leases.js",
     "views/login.js",
+    "views/member.js",
     "views/overview.js",
     "views/policies.js",
     "views/search.js",
@@ -69,7 +71,7 @@ const FILES: &[(&str, &str)] = files![
 ];
 
 /// The calls that the page makes. It can make no other, so a fault in it can't change members or users.
-pub(super) const METHODS: [Method; 27] = [
+pub(super) const METHODS: [Method; 28] = [
     Method::Authenticate,
     Method::Range,
     Method::Txn,
@@ -95,6 +97,7 @@ pub(super) const METHODS: [Method; 27] = [
     Method::PluginSetMode,
     Method::PluginRollback,
     Method::PluginTail,
+    Method::PluginExport,
     Method::BackupTake,
     Method::BackupList,
 ];

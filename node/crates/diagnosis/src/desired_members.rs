@@ -180,7 +180,7 @@ mod tests {
 
         let warnings = Vec::from_iter(group_by_cause(&status).into_iter().filter(|group| group.severity() == Warning));
         let [group] = &warnings[..] else { panic!("{warnings:?}") };
-        assert_eq!(group.facts, ["no credentials", "as a result: member-missing, two-voters"]);
+        assert_eq!(group.facts, ["no credentials", "related: member-missing, two-voters"]);
     }
 
     #[test]

@@ -150,6 +150,7 @@ fn redact_report(report: &mut MemberReport, targets: &mut TargetAliases) {
         cores: _,
         memory_limit_bytes: _,
         peer_latencies: _,
+        is_clock_distrusted: _,
     } = report;
 
     // These two belong to the peer RPC.
@@ -244,6 +245,9 @@ fn redact_backups(report: &mut BackupReport, targets: &mut TargetAliases) {
         catalog: _,
         is_in_data_dir: _,
         mass_deletion: _,
+        listing_age_ms: _,
+        loss_age_ms: _,
+        target_warnings,
     } = report;
 
     if is_schedule_failure(trouble) {
@@ -255,6 +259,7 @@ fn redact_backups(report: &mut BackupReport, targets: &mut TargetAliases) {
     for text in [loss, tail_trouble, delete_refusal, download_failure, unmarked_target] {
         hide(text);
     }
+    target_warnings.iter_mut().for_each(hide);
     credentials.clear();
 
     let earlier_target = earlier_history.as_mut().and_then(|earlier| earlier.target.as_mut());
@@ -352,6 +357,7 @@ mod tests {
             delete_refusal: secret(),
             download_failure: secret(),
             unmarked_target: secret(),
+            target_warnings: vec![secret()],
             credentials: secret(),
             earlier_history: Some(EarlierHistory { target: target.clone(), is_proven: true, ..Default::default() }),
             target,

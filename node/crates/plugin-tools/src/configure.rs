@@ -61,12 +61,16 @@ pub(super) async fn configure(
     }
     let _token = connection.keep_token_alive();
     // A member of an older build exports nothing. The change is made all the same.
-    if let Ok(component) = export::component_of(connection, name, before).await
-        && let Ok(manifest) = Manifest::of_file(&component)
-    {
-        unmatched::warn(&component, &manifest, &policies.plugins[0].content.config);
-    }
-    let on_preview = &|preview: &Preview| preview.show(format);
+    let component = export::component_of(connection, name, before).await.ok();
+    // A refused configuration gets no preview, and no warning about its rules.
+    let on_preview = &|preview: &Preview| {
+        if let Some(component) = &component
+            && let Ok(manifest) = Manifest::of_file(component)
+        {
+            unmatched::warn(component, &manifest, &policies.plugins[0].content.config);
+        }
+        preview.show(format);
+    };
     let preview = if is_changed && !run.dry_run {
         Rollout { flags: *flags, before_step: &|_| Ok(()), on_preview }.run(connection, &policies, &plan).await?.preview
     } else {

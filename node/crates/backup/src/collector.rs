@@ -19,7 +19,6 @@ use kuorum_wal::{Index, LogEntry, LogError, Position, Reader};
 use parking_lot::Mutex;
 
 use crate::block::{Block, UNKNOWN_REVISION};
-use crate::selection::BackupTargets;
 use crate::spool::Spool;
 use crate::tail::AgeMeter;
 use crate::tail_handle::TailHandle;
@@ -48,7 +47,6 @@ pub(crate) struct Collector {
     // lock.
     pub(crate) spool: Arc<Mutex<Spool>>,
     pub(crate) tail: TailHandle,
-    pub(crate) targets: BackupTargets,
 }
 
 impl Collector {
@@ -100,10 +98,6 @@ impl Collector {
     /// Adds the entries that were applied since the last call to the spool. If the disk is nearly full or the write
     /// fails, they are skipped, which leaves a gap.
     pub(crate) fn collect(&self) {
-        // The tap is open after every start, since the WAL may yet enforce a target. Until then its entries wait there.
-        if !self.targets.has_any() {
-            return;
-        }
         // Lock first, so that two collecting threads add their batches in order.
         let mut spool = self.spool.lock();
         if !spool.is_loaded {

@@ -181,15 +181,7 @@ pub fn start(
     let files = LocalPath::on_disk(&dir);
     let spool = Arc::new(Mutex::new(Spool::new(files.join(SPOOL_DIR))));
     let tail = handle.tail.clone();
-    let collector = Collector {
-        tap,
-        wal,
-        admitter,
-        store: store.clone(),
-        spool: Arc::clone(&spool),
-        tail,
-        targets: targets.clone(),
-    };
+    let collector = Collector { tap, wal, admitter, store: store.clone(), spool: Arc::clone(&spool), tail };
     let planner = BackupPlanner {
         schedule: settings.schedule,
         plugins: targets.plugins.clone(),

@@ -99,12 +99,6 @@ pub struct BackupTargets {
 }
 
 impl BackupTargets {
-    /// Returns true unless [`Self::choose`] would find no target.
-    pub(crate) fn has_any(&self) -> bool {
-        let has_flag = self.dir.is_some() || self.plugins.own_target().is_some();
-        has_flag || self.plugins.table().decider(PolicyKind::BackupTarget).is_some()
-    }
-
     /// Returns the target for the next step: the enforced `backup-target` plugin, or else the target of the flags.
     pub(crate) fn choose(&self) -> TargetChoice {
         let table = self.plugins.table();

@@ -134,6 +134,8 @@ async fn every_metric_and_label_that_is_asked_for_is_there() {
         assert!(known.contains_key("kuorum_problem") && !known.contains_key("go_info"));
         // Prometheus makes these.
         known.extend(["up", "kuorum:serving", "kuorum:target"].map(|name| (name, BTreeSet::new())));
+        // It has a series only for a missing member, and the drill `missing` sees that.
+        known.insert("kuorum_member_missing", BTreeSet::new());
         let Some(missing) = targets.iter().find_map(|target| missing(target, &known)) else { return };
         assert!(!deadline.has_passed(), "{missing}");
         tokio::time::sleep(POLL).await;

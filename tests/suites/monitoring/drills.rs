@@ -3,6 +3,7 @@
 
 mod random;
 mod site;
+mod unrelated;
 
 use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,6 +14,7 @@ use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::network::{Condition, Network};
+use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::random::Random;
@@ -32,7 +34,7 @@ use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
-    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload,three-faults";
+    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload,missing,three-faults";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -77,7 +79,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("old-backup", old_backup().boxed_local()),
         ("unreadable", unreadable_backup().boxed_local()),
         ("backup-tail", backup_tail().boxed_local()),
-        ("three-faults", three_faults().boxed_local()),
+        ("three-faults", unrelated::three_faults().boxed_local()),
     ];
     let wanted = std::env::var("KUORUM_DRILLS").unwrap_or_else(|_| QUICK.to_owned());
     let drills =
@@ -208,6 +210,8 @@ async fn missing_members() {
     let problem = site.sees(&["member-missing"]).await;
     assert_eq!(problem["member"], "n2");
     says(&problem["advice"], &site.cluster.members[1].peer_url());
+    let is_exported = || metrics(&site.cluster.members[0]).contains(r#"kuorum_member_missing{member="n3"} 1"#);
+    kuorum_tests::eventually!(is_exported(), "the metric does not name the member");
     site.cluster.members[1..].iter_mut().for_each(Member::start);
     says(&site.recovers().await["events"], "member-missing began on n3");
 }
@@ -716,44 +720,6 @@ async fn backup_tail() {
     let problem = site.sees(&["backup-behind", "backup-failed", "backup-tail"]).await;
     fs::remove_file(&dir).and_then(|()| fs::rename(&away, &dir)).unwrap();
     site.follows(&problem);
-    site.recovers().await;
-}
-
-/// Each unrelated fault adds one headline, and three fit a terminal.
-async fn three_faults() {
-    let target = tempfile::tempdir().unwrap();
-    let [dir, away] = ["backups", "away"].map(|name| target.path().join(name));
-    fs::create_dir(&dir).unwrap();
-    let mut site =
-        Site::started(3, &[&format!("--backup-to={}", dir.display()), "--quota-backend-bytes=4000000"]).await;
-    site.run("kuorum backup now");
-
-    site.cluster.members[2].kill();
-    site.sees(&["member-unreachable"]).await;
-    let mut seeds = 0..;
-    site.cluster.client(0).put_for_sure(put_of("key", 8, 0)).await;
-    while !site.status()["alarms"][0].is_object() {
-        let seed = seeds.next().unwrap();
-        site.cluster.client(0).kv.put(put_of(&seed.to_string(), 500_000, seed)).await.ok();
-    }
-    site.sees_causes(2, &["alarm-nospace", "member-unreachable"]).await;
-    fs::rename(&dir, &away).unwrap();
-    site.run("! kuorum backup now --full");
-    site.sees_causes(3, &["alarm-nospace", "member-unreachable", "backup-failed"]).await;
-
-    // The machine's own disk may be slow, which would be a fourth fault.
-    let printed = site.run("kuorum status");
-    let lines = Vec::from_iter(printed.split("\n\n").filter(|part| !part.contains("the disk is slow")));
-    let screen = lines.join("\n\n");
-    assert!(screen.lines().count() <= 24 && screen.lines().all(|line| line.chars().count() <= 100), "{printed}");
-    assert!(printed.contains("critical: the store is full, and writes are refused (member"), "{printed}");
-    assert!(printed.contains("\n  fix: kuorum quota set ") && printed.matches("--endpoints").count() <= 1, "{printed}");
-
-    site.takes_next_step("alarm-nospace");
-    site.sees_causes(2, &["member-unreachable", "backup-failed"]).await;
-    fs::rename(&away, &dir).unwrap();
-    site.takes_next_step("backup-failed");
-    site.cluster.members[2].start();
     site.recovers().await;
 }
 

@@ -32,7 +32,6 @@ use prost::encoding::WireType;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
-use super::backup::millis;
 use super::caller::Caller;
 use super::{Node, authorization, errors};
 
@@ -228,7 +227,7 @@ pub(crate) async fn keep_time(node: Arc<Node>) {
             fsync_p99_us: latencies.fsyncs.p99_us(),
             db_bytes: node.sizes().allocated_bytes,
             errors,
-            cpu_ms: used_cpu_time.map(millis),
+            cpu_ms: used_cpu_time.and_then(|time| u64::try_from(time.as_millis()).ok()),
             resident_bytes: metrics::resident_bytes(),
             disk_free_bytes: Some(node.admitter.disk_free_bytes()),
             connections: node.client_slots.get().map(|slots| slots.usage().open),

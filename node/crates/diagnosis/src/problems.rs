@@ -369,6 +369,20 @@ mod tests {
     }
 
     #[test]
+    fn no_member_is_forced_while_others_still_run_etcd() {
+        check(|status| {
+            status.members[0].report.as_mut().unwrap().serves_reads = false;
+            for number in [1, 2] {
+                stop(status, number);
+                status.members[number].runs_etcd = true;
+            }
+            let lost = find(status, "", &[]).remove(0);
+            assert_eq!(lost.fix, "stop etcd on n2, n3, and start Kuorum there with the same flags");
+            assert!(lost.steps.is_empty() && lost.advice.contains("force no member"), "{lost:?}");
+        });
+    }
+
+    #[test]
     fn a_member_that_waits_is_not_called_down() {
         let in_phase = |phase| {
             check(|status| {

@@ -28,6 +28,11 @@ pub(crate) fn describe(remedies: &Remedies<'_>) -> Problem {
     let states = states_of(remedies.status);
     let mut text = situation_text(remedies.status, &states);
     let missing_voters = quorum_summary::missing_voters_fact(remedies.status, &states);
+    if let Some(fix) = quorum_summary::migration_fix(remedies.status) {
+        let advice = format!("{fix}; force no member, since etcd may still serve, and have later writes");
+        let found = problem(Critical, ProblemCode::NoQuorum, text, advice);
+        return found.summary(NO_QUORUM_HEADLINE, &[&missing_voters], fix);
+    }
     if let Some(advice) = blocked_restore_advice(&states) {
         let facts = [missing_voters.as_str(), "a restore waits, because an old member still runs"];
         let found = problem(Critical, ProblemCode::NoQuorum, text, &advice);

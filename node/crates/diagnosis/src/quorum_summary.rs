@@ -74,13 +74,17 @@ fn deciding_fact(status: &ClusterStatusResponse, advice: &Advice, states: &[Memb
     }
 }
 
+/// Returns the step that completes a migration, or `None` if no voter still runs etcd.
+pub(crate) fn migration_fix(status: &ClusterStatusResponse) -> Option<String> {
+    let running_etcd = voter_names(status, |voter| voter.runs_etcd);
+    if running_etcd.is_empty() {
+        return None;
+    }
+    Some(format!("stop etcd on {}, and start Kuorum there with the same flags", running_etcd.join(", ")))
+}
+
 /// Returns the next step, which loses no write.
 pub(crate) fn fix(status: &ClusterStatusResponse, advice: &Advice, states: &[MemberState]) -> String {
-    let running_etcd = voter_names(status, |voter| voter.runs_etcd);
-    if !running_etcd.is_empty() {
-        return format!("stop etcd on {}, and start Kuorum there with the same flags", running_etcd.join(", "));
-    }
-
     let silent = voter_names(status, is_silent);
     match advice {
         Advice::HasQuorum(name) => format!("check the network to {name}, and change no member"),

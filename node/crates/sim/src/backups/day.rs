@@ -58,6 +58,8 @@ impl World {
                 .entry(victim.id.clone())
                 .and_modify(|object| object.corruption = Some(Corruption::Corrupt));
             state.log(format_args!("{} is corrupt", victim.id));
+            // The lag counts from when a member finds the corruption.
+            state.clusters[cluster].is_spared = false;
             if victim.is_verified {
                 state.count("fault: a verified backup is corrupted");
             }

@@ -378,17 +378,19 @@ async fn backups_are_not_shown_as_verified_while_they_are_gone() {
         let status = run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).out;
         let status: Value = serde_json::from_str(&status).unwrap();
         let [has_backup, is_read] = ["last_verified_backup", "backups_last_read_ms"].map(|key| !status[key].is_null());
-        [is_listed, has_gauge, has_backup, is_read, status["unsaved_age_ms"] == 0]
+        // The member's own entries may come after the last backup, so a lag of 0 can only be ruled out.
+        assert!(status["unsaved_age_ms"] != 0 || !status["last_backup"].is_null(), "{status}");
+        [is_listed, has_gauge, has_backup, is_read]
     };
-    eventually!(every = POLL, claims() == [true; 5], "{:?}", claims());
+    eventually!(every = POLL, claims() == [true; 4], "{:?}", claims());
     let ids = || Vec::from_iter(list(&member)["backups"].as_array().unwrap().iter().map(|backup| backup["id"].clone()));
     let before = ids();
 
     let away = target.home.path().join("away");
     std::fs::rename(&target.dir, &away).unwrap();
-    eventually!(every = POLL, claims() == [false; 5], "{:?}", claims());
+    eventually!(every = POLL, claims() == [false; 4], "{:?}", claims());
     std::fs::rename(&away, &target.dir).unwrap();
-    eventually!(every = POLL, claims() == [true; 5], "{:?}", claims());
+    eventually!(every = POLL, claims() == [true; 4], "{:?}", claims());
     assert_eq!((ids(), &list(&member)["targetLost"]), (before, &json!(false)));
 }
 

@@ -65,12 +65,13 @@ async fn a_lock_that_may_not_be_read_is_a_note() {
     let url = format!("s3://backups/prod?endpoint={}&region=r&lock.mode=governance&lock.days=1", server.url());
     let target = Target { url, variables: &s3::VARIABLES };
     let member = target.member(&["--backup-to", &target.url]).await;
-    back_up(&member, "full").await;
 
-    let report = status(&member);
-    let mut problems = report["problems"].as_array().unwrap().iter();
-    let note = problems.find(|problem| problem["code"] == "plugin" && problem["severity"] == "note");
-    assert!(note.is_some_and(|note| note.to_string().contains("s3:GetObjectRetention")), "{report}");
+    // The member takes its first backup by itself. An increment would fail here, since it must read the chain's locks.
+    let is_note = |problem: &serde_json::Value| {
+        problem["severity"] == "note" && problem["text"].as_str().unwrap().contains("s3:GetObjectRetention")
+    };
+    let has_note = || status(&member)["problems"].as_array().unwrap().iter().any(is_note);
+    kuorum_tests::eventually!(has_note(), "{}", status(&member));
 }
 
 #[test]

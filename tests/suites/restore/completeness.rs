@@ -46,7 +46,7 @@ const OF_THE_NEW_CLUSTER: &[(&str, &[&str])] = &[
     ("these measure the disk", &["*.members.*.disk_free_bytes", "status.members.*.fsync_p99_us"]),
     ("these measure writes under way", &["status.members.*.oldest_fsync_ms", "status.members.*.lag"]),
     ("these extrapolate recent writes", &["quota.growth_bytes_per_s", "quota.full_in_s"]),
-    ("it follows from the problems, which are compared", &["status.health"]),
+    ("it follows from the problems, which are compared", &["status.health", "status.groups"]),
 ];
 
 /// The codes of the warnings after a restore, and the fields that may differ until their advice is followed.

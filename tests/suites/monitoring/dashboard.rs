@@ -135,7 +135,7 @@ async fn every_metric_and_label_that_is_asked_for_is_there() {
         // Prometheus makes these.
         known.extend(["up", "kuorum:serving", "kuorum:target"].map(|name| (name, BTreeSet::new())));
         // It has a series only for a missing member, and the drill `missing` sees that.
-        known.insert("kuorum_member_missing", BTreeSet::new());
+        known.insert("kuorum_member_missing", BTreeSet::from([("member", "n3")]));
         let Some(missing) = targets.iter().find_map(|target| missing(target, &known)) else { return };
         assert!(!deadline.has_passed(), "{missing}");
         tokio::time::sleep(POLL).await;

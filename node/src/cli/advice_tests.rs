@@ -97,7 +97,8 @@ fn etcdctl_parses_the_commands_that_kuorum_prints() {
     let mentioned = mentions("etcdctl");
     assert!(built.len() > 5 && mentioned.len() > 5, "{built:?} {mentioned:?}");
     for words in built {
-        let output = run_etcdctl(&["--dial-timeout=10ms", "--command-timeout=10ms"], &words);
+        // The commands for users and roles ignore --command-timeout, but the login before them has a timeout.
+        let output = run_etcdctl(&["--dial-timeout=10ms", "--command-timeout=10ms", "--user=a:b"], &words);
         assert!(String::from_utf8_lossy(&output.stderr).contains("deadline exceeded"), "{words:?}: {output:?}");
     }
     for words in mentioned {

@@ -32,14 +32,22 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 struct Held {
     resident_bytes: u64,
     threads: usize,
+    /// Without the files of the store, which opens another table with each flush.
     files: usize,
 }
 
 impl Held {
     fn by(member: &Member) -> Held {
         let id = member.id();
-        let count = |of: &str| std::fs::read_dir(format!("/proc/{id}/{of}")).unwrap().count();
-        Held { resident_bytes: member.resident_bytes(), threads: count("task"), files: count("fd") }
+        let entries = |of: &str| std::fs::read_dir(format!("/proc/{id}/{of}")).unwrap().map(Result::unwrap);
+        let store = member.data_dir().canonicalize().unwrap().join("member/store");
+        // A file may be closed before its link is read.
+        let files = entries("fd").filter_map(|entry| entry.path().read_link().ok());
+        Held {
+            resident_bytes: member.resident_bytes(),
+            threads: entries("task").count(),
+            files: files.filter(|file| !file.starts_with(&store)).count(),
+        }
     }
 }
 

@@ -147,7 +147,7 @@ impl DeletionHold {
 
         let running_ms = self.state.running_ms;
         self.release(|wait| running_ms.saturating_sub(wait.since_ms) >= HOLD_MS);
-        self.decide_new(&chains, &cuts, is_new_schedule);
+        self.decide_new(now_ms, &chains, &cuts, is_new_schedule);
         self.verdict(request, &cuts)
     }
 
@@ -198,8 +198,9 @@ impl DeletionHold {
         }
     }
 
-    /// Decides on the cuts that the previous plan did not have.
-    fn decide_new(&mut self, chains: &Chains<'_>, cuts: &[Cut<'_>], is_new_schedule: bool) {
+    /// Decides on the cuts that the previous plan did not have. Recent cuts age by `now_ms` and not by the running
+    /// time, so that the prunings of two days do not add up if the member has seen no plan between them.
+    fn decide_new(&mut self, now_ms: u64, chains: &Chains<'_>, cuts: &[Cut<'_>], is_new_schedule: bool) {
         let running_ms = self.state.running_ms;
         let is_decided = |id: &str| self.allowed.contains_key(id) || self.state.waits.contains_key(id);
         let new: Vec<&Cut<'_>> = cuts.iter().filter(|cut| !is_decided(cut.id)).collect();
@@ -212,7 +213,7 @@ impl DeletionHold {
         // A plugin that is switched off for a while must not lose the backups that the flags let expire meanwhile.
         let changed_ms = self.state.schedule_since_ms;
         let is_plugin_just_off = self.state.schedule == FLAGS && running_ms.saturating_sub(changed_ms) < HOLD_MS;
-        let wait = if self.recent.is_mass(running_ms, chains, cuts, &new) {
+        let wait = if self.recent.is_mass(now_ms, chains, cuts, &new) {
             Some(Wait { since_ms: running_ms, is_mass: true })
         } else if mass_wait.is_some() {
             mass_wait
@@ -224,7 +225,7 @@ impl DeletionHold {
 
         for cut in new {
             if wait.is_none_or(|wait| !wait.is_mass) {
-                self.recent.add(running_ms, chains, cut);
+                self.recent.add(now_ms, chains, cut);
             }
             if let Some(wait) = wait {
                 self.state.waits.insert(cut.id.to_owned(), wait);

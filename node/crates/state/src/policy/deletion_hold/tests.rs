@@ -136,6 +136,15 @@ fn a_weekly_backup_may_lose_its_increments_while_two_others_go() {
 }
 
 #[test]
+fn the_prunings_of_two_days_do_not_add_up_across_an_absence() {
+    let mut site = Site::with(&days(0..3));
+    assert_eq!(site.deletes_after(0, &[0]), 1);
+    site.hold.pause();
+    site.take(72, None);
+    assert_eq!(site.deletes_after(DAY_MS, &[24]), 1);
+}
+
+#[test]
 fn deletions_one_after_another_add_up() {
     for pause_ms in [1_000, HOUR_MS] {
         let mut site = Site::with(&days(0..10));

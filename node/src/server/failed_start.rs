@@ -60,7 +60,12 @@ pub(super) fn retry_in_pod(config: &Config, options: &Options, error: &anyhow::E
 
     let attempts = earlier.map_or(0, |earlier| earlier.attempts).saturating_add(1);
     error!("the member can't start; it reports why, and then tries again", error = format!("{error:#}"));
-    let failure = StartFailure { reason: shortened(&public_text(error)), attempts, is_final: false };
+    let mut reason = public_text(error);
+    let backup_dir = config.backup.dir.as_ref().map(|dir| dir.display().to_string());
+    for place in options.backup_to.iter().chain(&backup_dir) {
+        reason = without_place(&reason, place);
+    }
+    let failure = StartFailure { reason: shortened(&reason), attempts, is_final: false };
     restart::after_failure(config, &serde_json::to_string(&failure).expect("numbers and texts are always JSON"));
 }
 
@@ -120,6 +125,31 @@ fn listener_flags(arguments: Vec<OsString>) -> Vec<OsString> {
     kept
 }
 
+/// Leaves the place of the backups out of a text for callers that have not logged in, as a waiting member does. A
+/// longer name that only begins like it stays, since that may be the typo.
+fn without_place(text: &str, place: &str) -> String {
+    let mut parts = text.split(place);
+    let mut public = parts.next().unwrap_or_default().to_owned();
+    for after in parts {
+        let is_longer_name = after.starts_with(|next: char| next.is_alphanumeric() || matches!(next, '-' | '_'));
+        public += if is_longer_name { place } else { "the backup target" };
+        public += after;
+    }
+    public
+}
+
 fn shortened(reason: &str) -> String {
     reason.chars().take(REASON_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_hides_the_place_of_the_backups_but_not_a_typo() {
+        let public = |text| without_place(text, "s3://b/prod");
+        assert_eq!(public("--backup-to: s3://b/prod: no key"), "--backup-to: the backup target: no key");
+        assert_eq!(public("s3://b/prod2 is empty"), "s3://b/prod2 is empty");
+    }
 }

@@ -202,6 +202,14 @@ async fn a_pod_that_cannot_start_says_why_fails_the_job_and_tries_again() {
     assert!(failure.contains("n1 can't start") && failure.contains("mistyped"), "{failure}");
     assert!(member.stop().success());
 
+    // Nobody has logged in, so nobody learns where the backups are.
+    *member.flags.last_mut().unwrap() = "--backup-to=/proc/private/backups".to_owned();
+    member.start();
+    status_with(member, &[], "the backup target can't be read").await;
+    let status = run_with(&[], &["status", "--output=json", "--endpoints", &member.endpoint()]);
+    assert!(!status.out.contains("private"), "{status:?}");
+    assert!(member.stop().success());
+
     *member.flags.last_mut().unwrap() = "--heartbeat-interval=60000".to_owned();
     member.start();
     status_with(member, &[], "--heartbeat-interval").await;

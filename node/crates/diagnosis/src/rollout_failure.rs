@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kuorum_base::command::{Command, PodName};
 use kuorum_member::member_state::{MemberState, Phase};
 
 use crate::pods::CORRECT_VALUE;
@@ -42,9 +43,13 @@ impl FailureWatch {
         let has_no_data =
             waiting.len() == rollout.pods.len() && waiting.iter().all(|state| state.phase == Phase::NoData);
         for state in waiting {
-            let failure = self.repeated_failure(state).or_else(|| self.lasting_refusal(state, has_no_data, now));
-            if failure.is_some() {
-                return failure;
+            if let Some(failure) = self.repeated_failure(state) {
+                return Some(failure);
+            }
+            if let Some(refusal) = self.lasting_refusal(state, has_no_data, now) {
+                // Only the log says where the backups are, and what their server has answered.
+                let logs = Command::PodLogs(PodName { namespace: Some(&rollout.namespace), name: &state.name });
+                return Some(format!("{refusal}. For the details, run `{logs}`"));
             }
         }
         None

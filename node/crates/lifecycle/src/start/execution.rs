@@ -184,14 +184,11 @@ impl Start<'_> {
             self.log.say_with_remedy(wait_reason.headline(), &wait_reason.wait_report(&names));
         }
 
-        let has_unreadable_backups = matches!(wait_reason, WaitReason::UnreadableBackups { .. });
+        let public_report = wait_reason.without_backup_target().wait_report(&names);
         self.parts.state.update(|state| {
-            // Helm shows no member's log, so a pod publishes this error, as it does that of a failed start.
-            let publishes_error = has_unreadable_backups && state.pod.is_some();
-            let public_reason = if publishes_error { wait_reason.clone() } else { wait_reason.without_backup_target() };
             state.phase = phase;
-            state.wait_report = Some(public_reason.wait_report(&names));
-            state.has_unreadable_backups = has_unreadable_backups;
+            state.wait_report = Some(public_report);
+            state.has_unreadable_backups = matches!(wait_reason, WaitReason::UnreadableBackups { .. });
             state.is_behind_backups = matches!(
                 wait_reason,
                 WaitReason::OwnBackups(_) | WaitReason::StaleRestore(_) | WaitReason::OlderSource { .. }

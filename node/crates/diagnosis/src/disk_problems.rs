@@ -40,7 +40,8 @@ pub(crate) fn find(member: &MemberStatus, report: &MemberReport) -> Vec<Problem>
         let found =
             problem(Critical, ProblemCode::DiskFull, format!("refuses writes: its disk has {free} left"), &advice);
         let fact = format!("the disk of the data directory has {free} left");
-        problems.push(found.summary("the disk is nearly full, and writes are refused", &[&fact], advice));
+        let fix = format!("{advice}; writes then resume by themselves");
+        problems.push(found.summary("the disk is nearly full, and writes are refused", &[&fact], fix));
     }
     problems
 }

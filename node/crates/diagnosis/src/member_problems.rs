@@ -88,7 +88,7 @@ fn explain_missing_report(
 
     let text = "runs, but does not answer at its peer URL";
     let advice = format!("check the network to {peer_urls}, and the member's log");
-    let fact = format!("the process answers clients, but not its peers at {peer_urls}");
+    let fact = format!("the process answers clients, but its peers can't reach it at {peer_urls}");
     let found = problem(Warning, ProblemCode::MemberUnreachable, text, advice);
     Some(found.summary("running, but cut off from the cluster", &[&fact], format!("check the network to {peer_urls}")))
 }
@@ -296,7 +296,7 @@ fn find_stale_peer_urls(remedies: &Remedies<'_>, member: &MemberStatus, state: &
         (ask_all.to_owned(), ", and follow the advice for the lost quorum")
     };
     let found = problem(Warning, ProblemCode::PeerUrl, &text, format!("{fix}{reason}; {correct_flags}"));
-    Some(found.summary("the member list has another peer URL", &[&format!("the member {text}")], fix))
+    Some(found.summary("the peer URL differs from the member list", &[&format!("the member {text}")], fix))
 }
 
 /// Returns the next step for a member with corrupt data.

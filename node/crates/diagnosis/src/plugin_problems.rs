@@ -96,6 +96,8 @@ impl MemberPlugin<'_> {
             PluginHealth::Quarantined | PluginHealth::Tried => "is quarantined after repeated failures",
         };
         let mut situation = format!("{} {condition}", self.title());
+        // The headline has the plugin's name, and says whether writes are refused.
+        let mut fact = format!("revision {} {condition}", self.policy.revision);
 
         let severity = match self.policy.mode() {
             PluginMode::Enforce if self.report.refusing_plugins.contains(&self.policy.name) => {
@@ -105,6 +107,7 @@ impl MemberPlugin<'_> {
             PluginMode::Enforce => {
                 if let Some(effect) = failure.and_then(|failure| self.effect_of(failure)) {
                     situation += &format!(", so {effect}");
+                    fact += &format!(", so {effect}");
                 }
                 Warning
             }
@@ -112,12 +115,12 @@ impl MemberPlugin<'_> {
         };
 
         let error = failure.map_or("", |failure| &failure.text);
-        let text = if error.is_empty() { situation.clone() } else { format!("{situation}: {error}") };
+        let with_error = |text: String| if error.is_empty() { text } else { format!("{text}: {error}") };
         let verb = if self.plugin_status.health() == PluginHealth::Preparing { "is not ready" } else { "fails" };
         let effect = if severity == Critical { ", and writes are refused" } else { "" };
         let headline = format!("the plugin {} {verb}{effect}", self.policy.name);
-        let found = problem(severity, ProblemCode::Plugin, text, self.repair_advice());
-        Some(found.summary(headline, &[&situation, error], self.repair_fix()))
+        let found = problem(severity, ProblemCode::Plugin, with_error(situation), self.repair_advice());
+        Some(found.summary(headline, &[&with_error(fact)], self.repair_fix()))
     }
 
     /// Returns true if the plugin can be rolled back or turned off. Both are writes.
@@ -133,7 +136,7 @@ impl MemberPlugin<'_> {
         } else if self.can_withdraw() && self.policy.has_previous {
             format!("run {}", self.command(PluginAction::Rollback))
         } else {
-            format!("see why with {inspect}, and load a fix")
+            format!("see why with {inspect}, then load and activate a corrected plugin")
         }
     }
 

@@ -181,7 +181,12 @@ fn describe_set_aside_copy(remedies: &Remedies<'_>, state: &MemberState, copy: &
         Coverage::Unproved(_) => "the cluster may lack writes of set-aside data",
         Coverage::Lacking(_) => "the cluster lacks writes of set-aside data",
     };
-    let facts: &[&str] = &[&format!("a rebuild has kept {path}"), &verdict];
+    // The headline has the verdict, so the fact has only its reason.
+    let finding = match coverage {
+        Coverage::Pending | Coverage::Complete => &verdict,
+        Coverage::Unproved(reason) | Coverage::Lacking(reason) => reason,
+    };
+    let facts: &[&str] = &[&format!("its data from before a rebuild is in {path}"), finding];
 
     if let Some(pod) = &state.pod {
         let advice = pods::set_aside_advice(pod.named(&state.name), path);

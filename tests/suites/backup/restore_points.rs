@@ -392,6 +392,11 @@ async fn backups_are_not_shown_as_verified_while_they_are_gone() {
     std::fs::rename(&away, &target.dir).unwrap();
     eventually!(every = POLL, claims() == [true; 4], "{:?}", claims());
     assert_eq!((ids(), &list(&member)["targetLost"]), (before, &json!(false)));
+    let lag_after_backup = || {
+        now(&member, &[]);
+        run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).json()["unsaved_age_ms"].clone()
+    };
+    eventually!(every = POLL, lag_after_backup() == 0, "the time without backups still counts as a lag");
 }
 
 #[tokio::test]
@@ -410,6 +415,20 @@ async fn a_member_that_has_lost_its_backup_state_knows_its_backups() {
     }
     let status = run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]);
     assert!(status.code == 0 && !status.out.contains("backup-ahead"), "{status:?}");
+
+    // A copy that lacks the same records is still found to be behind the backups.
+    member.stop();
+    let copy = target.home.path().join("copy");
+    kuorum_tests::files::copy(member.data_dir(), &copy);
+    std::fs::remove_dir_all(copy.join("member/backup")).unwrap();
+    member.restart().await;
+    put(&member, "undone").await;
+    now(&member, &[]);
+    member.stop();
+    member.set_data_dir(copy);
+    member.restart().await;
+    let status = || run_with(&[], &["status", "--endpoints", &member.endpoint(), "--output=json"]).out;
+    eventually!(every = POLL, status().contains("backup-ahead"), "{}", status());
 }
 
 #[tokio::test]

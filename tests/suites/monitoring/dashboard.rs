@@ -124,10 +124,11 @@ async fn every_metric_and_label_that_is_asked_for_is_there() {
     }
     put(&cluster, 0, "/guarded/a", "v").await.unwrap();
     cluster.client(0).kv.range(kv::get("/guarded/a")).await.unwrap();
-    put(&cluster, 0, "/bad/a", "v").await.unwrap_err();
     // Some come only with the first plan, which the leader alone makes.
     let deadline = HangDeadline::after(PLANNED_WITHIN);
     loop {
+        // A plugin counts as failing only for two minutes.
+        put(&cluster, 0, "/bad/a", "v").await.unwrap_err();
         let pages: String = cluster.members.iter().map(metrics).collect();
         let mut known = on_page(&pages);
         // The recording rules tell Kuorum from etcd by these.

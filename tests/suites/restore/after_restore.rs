@@ -180,8 +180,13 @@ async fn a_restored_schedule_stays_on_and_deletes_only_the_backups_of_the_new_cl
     let older = take_full(&child, 0).await;
     let newer = take_full(&child, 0).await;
 
-    // The flags would keep it for five days.
-    eventually!(every = POLL, !names_in(target.path()).contains(&older), "{}", backups(&child.members[0], &["list"]));
+    // The flags would keep it for five days. If they have taken a backup before the plugin was ready, its first
+    // deletions are held.
+    let is_deleted = || {
+        backups(&child.members[0], &["now", "--accept-retention"]);
+        !names_in(target.path()).contains(&older)
+    };
+    eventually!(every = POLL, is_deleted(), "{}", backups(&child.members[0], &["list"]));
     let kept = names_in(target.path());
     assert!(kept.contains(&of_parent) && kept.contains(&newer), "{kept:?}");
     eventually!(every = POLL, warnings(&child.members[0]).is_empty(), "{:?}", warnings(&child.members[0]));

@@ -216,12 +216,13 @@ impl Site {
     }
 
     /// Runs the one command of a cause's fix, as an operator does who reads nothing else.
-    pub(super) fn takes_next_step(&self, code: &str) {
+    /// Returns false if the cause has ended.
+    pub(super) fn takes_next_step(&self, code: &str) -> bool {
         let status = self.status();
-        // The step before may have been enough.
-        let Some(group) = causes(&status, &[]).into_iter().find(|group| group["code"] == code) else { return };
+        let Some(group) = causes(&status, &[]).into_iter().find(|group| group["code"] == code) else { return false };
         let [command] = commands_in(&group["fix"])[..] else { panic!("{group}") };
         self.run(command);
+        true
     }
 
     /// Sees health return, and a write commit. A disk counts as slow for a minute after one long fsync, so that is not awaited.

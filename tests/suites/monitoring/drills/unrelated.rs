@@ -35,9 +35,10 @@ pub(super) async fn three_faults() {
     assert!(printed.contains("critical: the store is full, and writes are refused (member"), "{printed}");
     assert!(printed.contains("\n  fix: kuorum quota set ") && printed.matches("--endpoints").count() <= 1, "{printed}");
 
-    site.takes_next_step("alarm-nospace");
+    assert!(site.takes_next_step("alarm-nospace"));
     site.sees_causes(2, &["member-unreachable", "backup-failed"]).await;
     fs::rename(&away, &dir).unwrap();
+    // The member's own retry may come first.
     site.takes_next_step("backup-failed");
     site.cluster.members[2].start();
     site.recovers().await;

@@ -361,11 +361,7 @@ async fn history() {
     // The same again, with only the next step of each status.
     while client.kv.put(put_of("hot", 300_000, seeds.next().unwrap())).await.is_ok() {}
     site.sees(&["alarm-nospace"]).await;
-    assert!(site.takes_next_step("alarm-nospace"), "nothing is compacted");
-    // The member may do these by itself first.
-    for _ in ["defragment", "disarm"] {
-        site.takes_next_step("alarm-nospace");
-    }
+    assert!(site.takes_next_step("alarm-nospace"));
     site.recovers().await;
 
     client.maintenance.alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 7 }).await.unwrap();

@@ -4,13 +4,13 @@
 //! nearly full disks, and a member's ID for a store that has reached its quota.
 
 use kuorum_base::command::Command;
+use kuorum_plugin_host::PolicyKind;
 use kuorum_proto::kuorum::v1::Severity::{Critical, Warning};
 use kuorum_proto::kuorum::v1::{ClusterAlarm, ClusterStatusResponse, MemberReport, MemberStatus, Problem};
 use kuorum_state::alarm::LOW_DISKS;
 
 use crate::codes::{ProblemCode, on_member, problem};
-use crate::remedies::{MIB, Remedies};
-use crate::space_remedies::usage_fact;
+use crate::remedies::{MIB, Remedies, enforced_policies, has_kind};
 
 /// etcd's names of its alarms.
 pub(crate) const NO_SPACE: &str = "NOSPACE";
@@ -56,7 +56,7 @@ fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
     let found = match (alarm.alarm.as_str(), alarm.member_id) {
         (NO_SPACE, QUOTA_PLUGIN) => {
             let text = format!("{raised}: a quota plugin has stopped puts");
-            let usage = remedies.fullest_report().map(usage_fact).unwrap_or_default();
+            let [usage, _] = remedies.usage_facts();
             let found = problem(Critical, ProblemCode::AlarmNoSpace, text, quota_plugin_advice(remedies));
             found.summary("the quota plugin refuses writes for lack of space", &[&usage], quota_plugin_fix(remedies))
         }
@@ -91,10 +91,8 @@ fn describe_alarm(remedies: &Remedies<'_>, alarm: &ClusterAlarm) -> Problem {
 /// Returns the problem for the alarm of a store that has reached its quota. `raised` names the alarm.
 fn describe_full_store(remedies: &Remedies<'_>, raised: &str) -> Problem {
     let mut text = format!("{raised}: puts are refused");
-    let mut usage = String::new();
     if let Some(report) = remedies.fullest_report() {
         text += &format!("; {}", remedies.describe_store_usage(report));
-        usage = usage_fact(report);
     }
 
     let (headline, fix) = match remedies.free_quota_fix() {
@@ -102,20 +100,21 @@ fn describe_full_store(remedies: &Remedies<'_>, raised: &str) -> Problem {
         None => ("a leftover NOSPACE alarm refuses writes", disarm_advice(remedies)),
     };
     let found = problem(Critical, ProblemCode::AlarmNoSpace, text, full_quota_advice(remedies));
-    found.summary(headline, &[&usage], remedies.if_writes_commit(fix))
+    let [usage, growth] = remedies.usage_facts();
+    found.summary(headline, &[&usage, &growth], remedies.if_writes_commit(fix))
 }
 
 fn is_mostly_history(report: &MemberReport) -> bool {
     report.history_bytes > Some(report.in_use_bytes / 2)
 }
 
-/// Returns the next step after a quota plugin has warned, or has stopped puts.
+/// Returns the next step after a quota plugin has warned, or has stopped puts. Only the plugin knows which space it
+/// counts, so no compaction or delete is sure to help.
 fn quota_plugin_fix(remedies: &Remedies<'_>) -> String {
-    let fix = match remedies.fullest_report() {
-        Some(report) if is_mostly_history(report) => remedies.history_fix(report),
-        Some(_) | None => format!("delete keys that you do not need; {} shows which", remedies.command(Command::Top)),
-    };
-    remedies.if_writes_commit(fix)
+    let plugin = enforced_policies(remedies.status).find(|policy| has_kind(policy, PolicyKind::Quota));
+    let name = plugin.map_or("the plugin", |plugin| &plugin.name);
+    let show = remedies.command(Command::QuotaShow);
+    remedies.if_writes_commit(format!("see the reason with {show}, then raise the threshold of {name}, or free space"))
 }
 
 /// Says how to free space after a quota plugin has warned, or has stopped puts.

@@ -13,7 +13,7 @@ use crate::codes::{ProblemCode, problem};
 use crate::disk_problems::WAL_WAIT_MS_MAX;
 use crate::quorum::any_member_serves_reads;
 use crate::remedies::{Remedies, check_disk_advice};
-use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent, usage_fact};
+use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent};
 use crate::state_json::{state_of, states_of};
 use crate::{
     alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, standby, states,
@@ -352,7 +352,10 @@ fn find_nearly_full_quota(remedies: &Remedies<'_>, report: &MemberReport) -> Opt
     let fix = remedies.if_writes_commit(remedies.free_quota_fix()?);
     let found = problem(Warning, ProblemCode::Quota, text, advice);
     // The fix is for the fullest store, so the figures are too.
-    Some(found.summary("the store is nearly full", &[&usage_fact(remedies.fullest_report()?)], fix))
+    let [usage, growth] = remedies.usage_facts();
+    // The alarm is raised only by the next put.
+    let headline = if percent < 100 { "the store is nearly full" } else { "the store is full" };
+    Some(found.summary(headline, &[&usage, &growth], fix))
 }
 
 /// Returns a warning if the member has nearly as many client connections as it accepts.

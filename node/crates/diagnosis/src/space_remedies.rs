@@ -131,7 +131,10 @@ impl Remedies<'_> {
         let top = self.command(Command::Top);
         Some(match (Excess::of(report)?, self.raise_quota_command(report)) {
             (Excess::Garbage, _) => format!("run {}", self.defragment_command()),
-            (Excess::History, _) => self.history_advice(report),
+            (Excess::History, Some(raise)) => {
+                format!("{}; or keep the history, and raise the quota with {raise}", self.history_advice(report))
+            }
+            (Excess::History, None) => self.history_advice(report),
             (Excess::LiveKeys, Some(raise)) => {
                 format!("see with {top} which keys are large, and delete some, or raise the quota with {raise}")
             }
@@ -142,30 +145,35 @@ impl Remedies<'_> {
         })
     }
 
-    /// Returns the next step of [`Self::free_quota_advice`].
+    /// Returns the next step for the fullest store, or `None` if that is well below its quota. The step loses nothing:
+    /// an undo may need the history, as after a mistaken delete.
     pub(crate) fn free_quota_fix(&self) -> Option<String> {
         let report = self.fullest_report()?;
+        let enlarge = "enlarge the disks, which allow no larger quota";
         Some(match (Excess::of(report)?, self.raise_quota_command(report)) {
             (Excess::Garbage, _) => format!("run {}", self.defragment_command()),
-            (Excess::History, _) => self.history_fix(report),
-            (Excess::LiveKeys, Some(raise)) => format!("run {raise}"),
-            (Excess::LiveKeys, None) => {
-                format!("the disks allow no larger quota, so delete keys that {} shows", self.command(Command::Top))
+            (Excess::History, _) if report.compacted_revision >= report.revision => {
+                format!("run {}", self.defragment_command())
             }
+            (Excess::History | Excess::LiveKeys, Some(raise)) => format!("run {raise}"),
+            (Excess::History, None) => {
+                let compact = self.command(Command::Compact { revision: report.revision });
+                format!("{enlarge}, or drop the history with {compact}")
+            }
+            (Excess::LiveKeys, None) => format!("{enlarge}, or delete keys that {} shows", self.command(Command::Top)),
         })
     }
 
-    /// Returns the next step for a store that its history fills. History that a plugin keeps is wanted, so it stays if
-    /// the disks have room.
-    pub(crate) fn history_fix(&self, report: &MemberReport) -> String {
-        let is_history_wanted = self.compaction_plugin().is_some() || !report.history_held_for.is_empty();
-        if is_history_wanted && let Some(raise) = self.raise_quota_command(report) {
-            return format!("run {raise}");
-        }
-        if report.compacted_revision >= report.revision {
-            return format!("run {}", self.defragment_command());
-        }
-        format!("drop the history with {}", self.command(Command::Compact { revision: report.revision }))
+    /// Returns how full the fullest store is, and a second fact if its history would fill any quota.
+    pub(crate) fn usage_facts(&self) -> [String; 2] {
+        let Some(report) = self.fullest_report() else { return Default::default() };
+        let is_compacted =
+            report.compacted_revision > 0 || !report.auto_compaction.is_empty() || self.compaction_plugin().is_some();
+        let growth = match Excess::of(report) {
+            Some(Excess::History) if !is_compacted => "nothing compacts the history: set --auto-compaction-retention",
+            Some(_) | None => "",
+        };
+        [usage_fact(report), growth.to_owned()]
     }
 
     /// Returns the command that doubles the room of this store, or `None` if some member's disk is too small for that.
@@ -179,7 +187,7 @@ impl Remedies<'_> {
 }
 
 /// Says how full a store is, and what takes the largest share of it.
-pub(crate) fn usage_fact(report: &MemberReport) -> String {
+fn usage_fact(report: &MemberReport) -> String {
     let used = size_text(report.db_bytes);
     let mut fact = match report.quota_bytes {
         0 => format!("{used} used"),
@@ -210,4 +218,40 @@ fn has_disk_for_quota(report: &MemberReport, quota_bytes: u64) -> bool {
 /// Returns `bytes` in percent of the member's quota, or 0 if it has no quota.
 pub(crate) fn quota_percent(report: &MemberReport, bytes: u64) -> u64 {
     bytes.saturating_mul(100).checked_div(report.quota_bytes).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus};
+
+    use super::*;
+
+    /// Returns the fix and the second fact for a full store of 10 MiB.
+    fn check(history_mib: u64, disk_free_mib: u64) -> (String, String) {
+        let report = MemberReport {
+            quota_bytes: 10 * MIB,
+            db_bytes: 10 * MIB,
+            in_use_bytes: 10 * MIB,
+            history_bytes: Some(history_mib * MIB),
+            disk_free_bytes: disk_free_mib * MIB,
+            revision: 8,
+            ..MemberReport::default()
+        };
+        let members = vec![MemberStatus { report: Some(report), ..MemberStatus::default() }];
+        let status = ClusterStatusResponse { members, ..ClusterStatusResponse::default() };
+        let remedies = Remedies { status: &status, endpoint: "", commits_writes: true };
+        let [_, growth] = remedies.usage_facts();
+        (remedies.free_quota_fix().unwrap(), growth)
+    }
+
+    #[test]
+    fn the_first_step_for_a_full_store_loses_nothing() {
+        for history_mib in [0, 9] {
+            let (fix, growth) = check(history_mib, 1_000);
+            assert!(fix.starts_with("run `kuorum quota set 20MiB"), "{fix}");
+            assert_eq!(growth.contains("--auto-compaction-retention"), history_mib > 0);
+            assert!(check(history_mib, 1).0.starts_with("enlarge the disks"));
+        }
+        assert!(check(9, 1).0.contains("`etcdctl compact 8 "));
+    }
 }

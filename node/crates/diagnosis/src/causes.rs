@@ -52,7 +52,9 @@ const CAUSES: &[(ProblemCode, Reach, &[ProblemCode])] = &[
     (Lag, Member, &[MemberMissing]),
     (MemberMissing, Cluster, &[TwoVoters, EvenVoters]),
     (StandbyVotes, Cluster, &[EvenVoters]),
-    (BackupFailed, Cluster, &[BackupLost, BackupTail, BackupBehind, BackupOld, BackupUnverified, Plugin]),
+    // A member that still reads its target has lost its backups for another reason.
+    (BackupFailed, Member, &[BackupLost]),
+    (BackupFailed, Cluster, &[BackupTail, BackupBehind, BackupOld, BackupUnverified, Plugin]),
     (BackupFailed, Cluster, &[NoBackupYet, BackupGap, BackupUndeleted]),
     (BackupLost, Cluster, &[BackupTail, BackupBehind, BackupOld, BackupUnverified, NoBackupYet, BackupGap]),
     (BackupTail, Cluster, &[BackupBehind]),

@@ -88,10 +88,15 @@ fn summarize(group: &mut ProblemGroup) {
         facts.extend((!members.is_empty()).then(|| format!("on {members}")));
     }
 
+    let name_lines = facts.len();
     facts.extend(merged_facts(&group.problems));
     // The facts of a lost quorum already name each member that takes part in it.
-    if ProblemCode::of(first) != Some(ProblemCode::NoQuorum) {
-        facts.extend(consequences_fact(&group.consequences));
+    if ProblemCode::of(first) != Some(ProblemCode::NoQuorum)
+        && let Some(related) = consequences_fact(&group.consequences)
+    {
+        // The facts of further members give way, so that no consequence is out of sight.
+        facts.truncate(first.facts.len() + name_lines);
+        facts.push(related);
     }
     facts.truncate(FACTS_MAX);
     group.facts = facts;
@@ -183,6 +188,19 @@ mod tests {
     fn a_cause_on_one_member_explains_nothing_on_another() {
         let problems = [(Warning, "disk-hung", "a"), (Warning, "lag", "a"), (Warning, "lag", "b")];
         assert_eq!(headlines(&problems), ["disk-hung (member a)", "lag (member b)"]);
+    }
+
+    #[test]
+    fn a_failing_target_explains_no_loss_on_a_member_that_reads_its_own() {
+        let problems = [(Warning, "backup-failed", "a"), (Warning, "backup-lost", "a"), (Warning, "backup-lost", "c")];
+        assert_eq!(headlines(&problems), ["backup-failed (member a)", "backup-lost (member c)"]);
+    }
+
+    #[test]
+    fn the_facts_of_several_members_leave_room_for_the_consequences() {
+        let hung = |member: &str| Problem { facts: vec![member.into()], ..found(Warning, "disk-hung", member) };
+        let group = groups(vec![hung("a"), hung("b"), found(Warning, "lag", "b")]).remove(0);
+        assert_eq!(group.facts, ["a: a", "related: lag"]);
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub(crate) fn situation(
     let deciding_fact = deciding_fact(status, advice, states);
     // If every voter has answered without data, the reason why they wait is all that matters.
     if *advice == Advice::Restore && !states.is_empty() && !voters(status).any(|voter| voter.state_json.is_empty()) {
-        return ("all members run without data, and requests fail", [deciding_fact, String::new()]);
+        return ("no member at these endpoints has data, and requests fail", [deciding_fact, String::new()]);
     }
     (NO_QUORUM_HEADLINE, [missing_voters_fact(status, states), deciding_fact])
 }

@@ -53,7 +53,7 @@ enum Cli {
     /// Show the health of a running cluster, and what to do about each problem.
     ///
     /// The exit code is 0 if the cluster is healthy, and 1 if it has a problem or does not answer. With authentication
-    /// on, this needs root.
+    /// on, this needs root or the role kuorum-monitor.
     ///
     /// During a migration from etcd, it shows the followers on this machine, and exits with 0 if they are ready to take
     /// over.

@@ -5078,6 +5078,9 @@ pub struct ClusterStatusResponse {
     /// The same problems by cause, the worst first. Empty from older builds.
     #[prost(message, repeated, tag = "17")]
     pub groups: ::prost::alloc::vec::Vec<ProblemGroup>,
+    /// Whether the caller has only the role kuorum-monitor. It then sees no keys or secrets, and can't run the advised commands.
+    #[prost(bool, tag = "18")]
+    pub is_redacted: bool,
 }
 impl ::prost::Name for ClusterStatusResponse {
     const NAME: &'static str = "ClusterStatusResponse";

@@ -267,6 +267,16 @@ async fn the_commands_of_a_refusal_open_the_status_and_nothing_else() {
         assert!(refused.code == 1 && refused.err.contains("permission denied"), "{words:?}: {}", refused.err);
     }
 
+    // The role can't run the advised commands, so they name root.
+    let as_root = |words: &[&str]| assert_eq!(run(&member, Some("root:secret"), words).code, 0, "{words:?}");
+    for key in 0..20 {
+        as_root(&["keys", "put", &key.to_string(), &"v".repeat(60_000)]);
+    }
+    as_root(&["quota", "set", "1MiB"]);
+    let status = || run(&member, Some("ann:a"), &["status"]).out;
+    kuorum_tests::eventually!(status().contains("fix: kuorum quota set"), "{}", status());
+    assert!(status().contains("--user=root"), "{}", status());
+
     // A token from before the revocation no longer opens the status.
     let ann = log_in(&channel, "ann", "a").await.unwrap();
     let root = log_in(&channel, "root", "secret").await.unwrap();

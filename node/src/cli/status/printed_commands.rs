@@ -19,6 +19,8 @@ use kuorum_proto::kuorum::v1::ClusterStatusResponse;
 #[derive(Clone, Copy)]
 struct Caller<'a> {
     members: &'a ClusterEndpoints,
+    /// The user who is to run the commands.
+    login: &'a Login,
     /// Reads an environment variable. An empty one counts as unset.
     variable: &'a dyn Fn(&str) -> Option<String>,
     /// Set if the command runs in the pod of a member. The operator's shell is then outside.
@@ -37,13 +39,17 @@ enum Flags {
 
 /// Adds the operator's TLS flags and user to the commands in all problems. In a pod, wraps them in `kubectl exec`.
 pub(super) fn complete(status: &mut ClusterStatusResponse, members: &ClusterEndpoints, format: OutputFormat) {
+    // The monitoring role can run none of the commands, so they ask for root's password.
+    let root = Login::User { name: "root".to_owned(), password: String::new() };
+    let login = if status.is_redacted { &root } else { &members.login };
+
     // This command runs in a member's pod if a member of the same StatefulSet reports a pod.
     let pod_name = nonempty_variable(pod::NAME_VARIABLE).unwrap_or_default();
     let mut states = status.members.iter().filter_map(state_of);
     let sibling = states.find(|state| state.name == pod_name || pod::are_siblings(&state.name, &pod_name));
     let pod = sibling.and_then(|state| state.pod);
     let pod = pod.as_ref().map(|pod| pod.named(&pod_name));
-    let caller = Caller { members, variable: &nonempty_variable, pod, flags: Flags::Missing };
+    let caller = Caller { members, login, variable: &nonempty_variable, pod, flags: Flags::Missing };
     let advice_flags = if format == OutputFormat::Json { Flags::All } else { Flags::Missing };
 
     for problem in &mut status.problems {
@@ -78,7 +84,7 @@ impl Caller<'_> {
         }
 
         let part = if self.supplies_endpoints(&call) { call.command } else { part };
-        let asks_for_password = !call.is_etcdctl && matches!(self.members.login, Login::User { .. });
+        let asks_for_password = !call.is_etcdctl && matches!(self.login, Login::User { .. });
         match self.pod {
             Some(pod) if asks_for_password => pod.exec_with_terminal(format!("{part}{flags}")),
             Some(pod) => pod.exec(format!("{part}{flags}")),
@@ -147,7 +153,7 @@ impl Caller<'_> {
     /// Returns the flag that names the user, or `None` if the call needs none. The flag never has the password: the
     /// command asks for that, or the shell inserts it.
     fn user_flag(&self, call: &ClusterCall<'_>) -> Option<String> {
-        let flag = match &self.members.login {
+        let flag = match self.login {
             Login::Anonymous if call.is_etcdctl => return None,
             // The empty flag keeps `kuorum` from reading the variable.
             Login::Anonymous => return Some("--user=".to_owned()),
@@ -180,7 +186,7 @@ mod tests {
         let members = ClusterEndpoints { endpoints: Vec::new(), access, login, timeout: Default::default() };
         let value = |name: &str| if name == USER_VARIABLE { "root:secret" } else { "my ca" }.to_owned();
         let variable = |name: &str| set.contains(&name).then(|| value(name));
-        let caller = Caller { members: &members, variable: &variable, pod, flags: Flags::All };
+        let caller = Caller { members: &members, login: &members.login, variable: &variable, pod, flags: Flags::All };
         ["etcdctl a --endpoints=e", "kuorum b --endpoints=e"].map(|command| caller.complete(command))
     }
 
@@ -208,7 +214,8 @@ mod tests {
         let members = ClusterEndpoints { endpoints, access, login: Login::Variable, timeout: Default::default() };
         let variable =
             |wanted: &str| variables.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value.to_string());
-        Caller { members: &members, variable: &variable, pod: None, flags: Flags::Missing }.complete(command)
+        Caller { members: &members, login: &members.login, variable: &variable, pod: None, flags: Flags::Missing }
+            .complete(command)
     }
 
     #[test]

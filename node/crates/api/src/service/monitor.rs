@@ -110,7 +110,7 @@ pub(crate) async fn status(
     // This status is not published: it lacks details, and its advice has an endpoint of the caller's choice.
     let mut observation = observe(&node, request).await;
     kuorum_diagnosis::redact(&mut observation);
-    Ok(kuorum_diagnosis::assess(observation))
+    Ok(ClusterStatusResponse { is_redacted: true, ..kuorum_diagnosis::assess(observation) })
 }
 
 async fn assess(node: &Node, request: ClusterStatusRequest) -> ClusterStatusResponse {

@@ -80,7 +80,9 @@ def repackage(chart: Path, packages: Path, *flags: str) -> None:
 def build_previous(scratch: Path) -> None:
     """Packages the last release's binary, and replaces the chart with that of the release."""
     packages, source = scratch / "previous", scratch / "previous-source"
-    run("env", "GZIP_LEVEL=1", WORKSPACE / "node/packaging/build.sh", os.environ["PREVIOUS_BIN"], packages)
+    # If neither binary names a commit, only this time tells the tags apart. An image would replace the other.
+    time_of_release = "SOURCE_DATE_EPOCH=" + run("git", "log", "-1", "--format=%ct", os.environ["PREVIOUS"], cwd=WORKSPACE).strip()
+    run("env", "GZIP_LEVEL=1", time_of_release, WORKSPACE / "node/packaging/build.sh", os.environ["PREVIOUS_BIN"], packages)
     source.mkdir()
     run("git", "archive", "--output", source / "chart.tar", os.environ["PREVIOUS"], "node/packaging/chart", cwd=WORKSPACE)
     run("tar", "-xf", "chart.tar", cwd=source)

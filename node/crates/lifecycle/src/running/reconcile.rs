@@ -33,6 +33,8 @@ const TICK: Duration = Duration::from_secs(1);
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two attempts to stop. It is random, so that one of several members gets to go first.
 const EXIT_PAUSE_MS: std::ops::Range<u64> = 200..2_000;
+/// How often that pause looks for the member's removal.
+const PAUSE_POLL_MS: u64 = 2;
 /// How many desired members the member's state lists. A cluster has at most a few.
 const PUBLISHED_MEMBERS_MAX: usize = 32;
 
@@ -277,7 +279,36 @@ pub fn wait_until_spare(node: &Arc<LocalNode>, mut is_forced: impl FnMut() -> bo
                 stay_reason.to_string(),
             );
         }
-        std::thread::sleep(Duration::from_millis(rand::random_range(EXIT_PAUSE_MS)));
+        // A removed member must close its client ports at once, since no write that it forwards can commit.
+        pause_unless(rand::random_range(EXIT_PAUSE_MS), || node.handles.members.was_removed(node.id()));
     }
     warn!("auto-join: received a second signal; the cluster may lose its quorum");
+}
+
+/// Sleeps for about this long, or until `is_over` returns true.
+fn pause_unless(pause_ms: u64, mut is_over: impl FnMut() -> bool) {
+    for _ in 0..pause_ms / PAUSE_POLL_MS {
+        if is_over() {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(PAUSE_POLL_MS));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_ends_with_its_condition_or_its_time() {
+        let checks = |pause_ms, checks_until_over| {
+            let mut count = 0;
+            pause_unless(pause_ms, || {
+                count += 1;
+                count == checks_until_over
+            });
+            count
+        };
+        assert_eq!([checks(u64::MAX, 3), checks(2 * PAUSE_POLL_MS, 9)], [3, 2]);
+    }
 }

@@ -22,7 +22,8 @@ async fn a_cause_silences_its_consequences_and_nothing_else() {
     // The name, the cluster, the member, the severity, and whether it notifies.
     let firing = [
         ("KuorumNoNewBackup", "one", "a", "warning", true),
-        ("KuorumBackupTargetLost", "one", "b", "warning", false),
+        ("KuorumBackupTargetLost", "one", "a", "warning", false),
+        ("KuorumBackupTargetLost", "one", "b", "warning", true),
         ("KuorumBackupsFail", "one", "a", "warning", false),
         ("KuorumBackupTail", "other", "a", "warning", true),
         ("KuorumDiskHung", "one", "a", "warning", true),

@@ -115,12 +115,12 @@ impl MemberPlugin<'_> {
         };
 
         let error = failure.map_or("", |failure| &failure.text);
-        let with_error = |text: String| if error.is_empty() { text } else { format!("{text}: {error}") };
+        let text = if error.is_empty() { situation } else { format!("{situation}: {error}") };
         let verb = if self.plugin_status.health() == PluginHealth::Preparing { "is not ready" } else { "fails" };
         let effect = if severity == Critical { ", and writes are refused" } else { "" };
         let headline = format!("the plugin {} {verb}{effect}", self.policy.name);
-        let found = problem(severity, ProblemCode::Plugin, with_error(situation), self.repair_advice());
-        Some(found.summary(headline, &[&with_error(fact)], self.repair_fix()))
+        let found = problem(severity, ProblemCode::Plugin, text, self.repair_advice());
+        Some(found.summary(headline, &[&fact, error], self.repair_fix()))
     }
 
     /// Returns true if the plugin can be rolled back or turned off. Both are writes.

@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_manual_explains_each_limit() {
-        let manual = include_str!("../../../../docs/reference/limits.md");
+        let manual = include_str!("../../../../docs/quota-and-limits.md");
         for limit in Limit::ALL {
             assert!(manual.contains(&format!("| `{}` |", limit.name())), "{limit:?}");
         }

@@ -2,7 +2,7 @@
 //!
 //! It is a lock on a regular file that is open for writing, because NFS passes no other exclusive lock to its server. At
 //! feature level 0 that file is `member/lock`. Later `lock` is the directory of the [fence](super::fence), and the file is
-//! the oldest note in it.
+//! the oldest note in it. On NFS the lock holds across hosts, unless the mount has `nolock` or `local_lock`.
 //!
 //! Older builds lock that directory, which NFS does only within one host. So this build locks the directory too. It
 //! recognizes an older build on another host by the lock of its open store.

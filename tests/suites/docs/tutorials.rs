@@ -156,10 +156,12 @@ fn a_cluster_that_was_lost_comes_back_as_the_page_says() {
     let [_, add, promote] = of_etcdctl[..] else { panic!("{of_etcdctl:?}") };
     let start_fourth = starts.pop().expect("there are starts");
     let snapshots = std::fs::read_to_string(workspace().join("node/docs/snapshots.md")).expect("it is there");
-    let recovery = section(&snapshots, "## Restore a cluster from a snapshot");
-    let before = blocks(recovery);
-    let restore = recovery.split('`').find(|span| span.starts_with("--restore-from")).expect("it has the flags");
-    let restore = restore.replace("=ALL", "=$C");
+    let saving = ["## Save a snapshot", "## Verify a snapshot"].map(|heading| section(&snapshots, heading));
+    let before: Vec<Step> = saving.into_iter().flat_map(blocks).collect();
+    let backups = std::fs::read_to_string(workspace().join("node/docs/backup-and-restore.md")).expect("it is there");
+    let recovery = section(&backups, "## Restore a cluster");
+    let restore = recovery.split('`').find(|span| span.starts_with("--restore-from=backup.db"));
+    let restore = restore.expect("it has the flags").replace("=ALL", "=$C");
     assert_eq!((starts.len(), before.len()), (6, 3));
     let home = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(home.path(), ports());

@@ -132,7 +132,7 @@ async fn follow_procedures(origin: Origin) {
     // The first member of a grown cluster has only itself in its flags. A restored cluster shares its backup target
     // with its parent. Each procedure has the origin that is most likely to break it.
     let procedures: [(Origin, Procedure); _] = [
-        (Origin::Grown, |site| replace_one_member(site).boxed_local()),
+        (Origin::Grown, |site| rebuild_a_member(site).boxed_local()),
         (Origin::Founded, |site| clear_a_corrupt_alarm(site).boxed_local()),
         (Origin::Grown, |site| recover_from_quorum_loss(site).boxed_local()),
         (Origin::Restored, |site| recover_with_later_backups(site).boxed_local()),
@@ -158,10 +158,10 @@ fn scripts(heading: &str) -> Vec<String> {
     blocks.map(|block| block.split("```").next().unwrap().to_owned()).collect()
 }
 
-async fn replace_one_member(site: &mut Site) {
+async fn rebuild_a_member(site: &mut Site) {
     site.members[2].kill();
     fs::remove_dir_all(site.members[2].data_dir().join("member/wal")).unwrap();
-    site.run_until_it_works(&site.for_this_site(&scripts("## Replace one member")[0])).await;
+    site.run_until_it_works(&site.for_this_site(&scripts("## Rebuild a member")[0])).await;
     site.members[2].start();
     site.check_is_whole("v").await;
 }
@@ -220,7 +220,8 @@ async fn restore_from_backups(site: &mut Site) {
 }
 
 async fn restore_from_a_snapshot(site: &mut Site) {
-    site.run(&site.for_this_site(&scripts("## Restore a cluster from a snapshot")[0]));
+    site.run(&site.for_this_site(&scripts("## Save a snapshot")[0]));
+    site.run(&scripts("## Verify a snapshot")[0]);
     restore_snapshot(site, "backup.db").await;
 }
 

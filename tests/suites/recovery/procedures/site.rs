@@ -37,10 +37,10 @@ pub(super) struct Site {
 /// The pages with the procedures.
 pub(super) fn manual() -> String {
     let pages = [
+        "backup-and-restore.md",
         "disaster-recovery.md",
         "corruption.md",
         "snapshots.md",
-        "reference/recovery.md",
         "clustering.md",
         "authentication.md",
     ];
@@ -246,15 +246,15 @@ impl Site {
         }
     }
 
-    /// "Restore the cluster from backups", for the voters.
+    /// "Restore a cluster" from backups, for the voters.
     pub(super) async fn restore_backups(&mut self) {
-        let flags = flags_in("## Restore the cluster from backups", "--restore-from=URL");
+        let flags = flags_in("## Restore a cluster", "--restore-from=URL");
         self.restore_with(&flags.replace("=URL", &format!("={}", self.home().join("backups").display()))).await;
     }
 
-    /// "Restore a cluster from a snapshot", for the voters.
+    /// "Restore a cluster" from a snapshot file, for the voters.
     pub(super) async fn restore_snapshot(&mut self, file: &str) {
-        let flags = flags_in("## Restore a cluster from a snapshot", "--restore-from=backup.db");
+        let flags = flags_in("## Restore a cluster", "--restore-from=backup.db");
         self.restore_with(&flags.replace("backup.db", self.home().join(file).to_str().unwrap())).await;
     }
 

@@ -1,4 +1,7 @@
 //! Finds the backup that a tail continues, and detects that the end of a tail is lost. Nothing here does I/O.
+//!
+//! Only a running member can detect that loss. If the last tail segments are lost together with all members, a restore
+//! succeeds without their writes.
 
 use kuorum_state::policy::backup::ExistingBackup;
 

@@ -2,6 +2,9 @@
 //!
 //! Dates come from the members' wall clocks, which may have been wrong for a while. So the order of the Raft log
 //! counts, and dates that contradict it are ignored. An entry with such a date is restored only if a later one is.
+//!
+//! A member dates an entry when it applies it. So writes that it caught up on, and about the last second before a
+//! power cut, get a later date, and a restore to a time in between ends before them. A restore to a revision is exact.
 
 use kuorum_state::policy::backup::ExistingBackup;
 

@@ -3,6 +3,9 @@
 //! For a transaction's compare, a key that was deleted since the plan looks like one that was missing all along. So a
 //! restore watches for deletes, and does not create such a key again. Before each batch, the watcher catches up with
 //! the batches that are done. The deletes are recorded in a file too, since they may be compacted before a rerun.
+//!
+//! A delete can still be missed, and its key created again, in two cases: it races with the batch that writes this
+//! key, or it is compacted before any run has seen it. The second case gets a warning.
 
 use std::collections::HashSet;
 

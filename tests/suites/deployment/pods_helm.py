@@ -300,7 +300,7 @@ def larger_volumes(site: Site) -> None:
     # Helm's versions differ in the values that they reuse after a failed rollback.
     site.fails(f"{UPGRADE} --set storage.size=8Gi", "can't shrink", "--set storage.size=9Gi")
     site.sh(f"{UPGRADE} --set storage.size=9Gi")
-    site.sh(block("reference/helm.md", "Change the size of the volumes", 0, {"REVISION": "1"}))
+    site.guide("Change the size of the volumes", 0, {"REVISION": "1"})
     assert site.uids("pods") == pods
 
 

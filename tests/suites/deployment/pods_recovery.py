@@ -175,7 +175,7 @@ def two_histories(site: Site) -> None:
 
     for pod in ["kuorum-1", "kuorum-2"]:
         site.until("status names the pod", lambda: is_in_conflict(pod))  # noqa: B023
-        site.sh(block("reference/helm.md", "Two histories", 0, {"POD": pod}))
+        site.guide("Two histories", 0, {"POD": pod})
     site.heals()
     assert site.keys("kuorum-2") == {"/before", "/forced"}
     salvage, diff = commands_in(site.problem("set-aside")["advice"])
@@ -239,7 +239,7 @@ def restore(site: Site) -> None:
 
     revision = site.status()["members"][0]["revision"]
     site.sh("kubectl exec kuorum-0 -- etcdctl del --prefix /")
-    page = ("reference/helm.md", "Replace the data of a release")
+    page = ("helm.md", "Replace the data of a release")
     site.sh(block(*page, 0, verify) + block(*page, 1, source | {"REVISION": str(revision)}))
     assert {*written, "/later"} <= site.keys()
 

@@ -1,15 +1,23 @@
 """The procedures of kubeadm.md, on the control plane of one-node.sh. kubeadm_join.py has the second node that a join needs."""
 
 import itertools
+import json
+import os
 import re
+import signal
 import threading
 import time
 from pathlib import Path
 
+from pods_recovery import IDENTITY, RECIPIENT
 from pods_site import BACKUPS, Need, Site, block, scenario
 
 CONFIG = Path("/etc/kubernetes/kubeadm.yaml")
 MANIFEST = Path("/etc/kubernetes/manifests/etcd.yaml")
+PKI = Path("/etc/kubernetes/pki/etcd")
+RESTORE = "Restore a cluster"
+# What --notify-clients adds to the revision.
+BUMP = 1_000_000_000
 
 
 def configure(site: Site, etcd: str) -> None:
@@ -62,6 +70,79 @@ def check_upgrade(site: Site, tag: str) -> None:
     site.until("the new certificate is served", lambda: certificate.read_text() in site.attempt(served).stdout)
 
 
+def in_member(command: str) -> str:
+    """The guide's command line for `kuorum status`, with another subcommand."""
+    return block("kubeadm.md", "Check the health", 0, {"NODE": "node", "kuorum status": f"kuorum {command}"})
+
+
+def config_maps(site: Site) -> set[str]:
+    return set(site.sh("kubectl get configmaps -o name").split())
+
+
+def restart_kubelet(site: Site) -> None:
+    """Stands in for systemctl. The node has its own PID namespace, and one-node.sh restarts a kubelet that exits."""
+    assert block("kubeadm.md", RESTORE, 4).strip() == "systemctl restart kubelet"
+    (old,) = site.sh("pgrep -x kubelet").split()
+    os.kill(int(old), signal.SIGTERM)
+    site.until("a new kubelet runs", lambda: site.attempt("pgrep -x kubelet").stdout.split() not in ([], [old]))
+
+
+def restore(site: Site, source: str, flag: str) -> int:
+    """Follows the runbook, and repeats each step that changes files. Returns the revision of the restored cluster."""
+    usual = MANIFEST.read_text()
+    (peer_url,) = re.findall(r"--initial-advertise-peer-urls=(\S+)", usual)
+    values = {BACKUPS: source, "=ALL": f"=node={peer_url} {flag}"}
+    stop, start, check, resume = (block("kubeadm.md", RESTORE, number, values if number == 1 else None) for number in range(4))
+
+    earlier = set(Path("/var/lib").glob("etcd.old-*/member/wal"))
+    # The directory for the old data is named after the current second.
+    site.sh(f"{stop}sleep 1\n{stop}")
+    assert len(set(Path("/var/lib").glob("etcd.old-*/member/wal")) - earlier) == 1
+    # The usual manifest would bootstrap an empty cluster now.
+    site.fails(resume)
+    assert not list(MANIFEST.parent.iterdir())
+
+    site.sh(start + start)
+    site.until("the member has restored", lambda: site.attempt(check).returncode == 0)
+    site.sh(resume)
+    # These may fail, but must change nothing.
+    site.attempt(resume)
+    site.attempt(start)
+    assert MANIFEST.read_text() == usual and not MANIFEST.with_name("restore.yaml").exists()
+
+    restart_kubelet(site)
+    site.until("the API server is ready", lambda: site.attempt("kubectl get --raw /readyz").returncode == 0)
+    site.until("the restored cluster takes a backup", lambda: site.attempt(in_member("backup now")).returncode == 0)
+    status_shows(site, "backup target: +/var/lib/share")
+    return int(json.loads(site.sh("kubectl get --raw /api/v1/namespaces"))["metadata"]["resourceVersion"])
+
+
+def check_restore(site: Site) -> None:
+    """Restores the encrypted backups in the directory of `check_backups`, and then a snapshot that is older than they are."""
+    # kubeadm gives the second flag to a node that has joined. A restore refuses it.
+    flags = [("backup-recipients", RECIPIENT), ("initial-cluster-state", "existing")]
+    lines = "".join(f"      - {{name: {name}, value: {value}}}\n" for name, value in flags)
+    config = site.home / "kubeadm.yaml"
+    config.write_text(config.read_text().replace("    extraEnvs:\n", f"{lines}    extraEnvs:\n"))
+    site.sh(block("kubeadm.md", "Enable backups", 2))
+
+    def is_encrypted() -> bool:
+        done = site.attempt(f"{in_member('backup now')}kuorum backup verify /var/lib/share")
+        return "key missing" in done.stdout + done.stderr
+
+    site.until("the backups are encrypted", is_encrypted)
+    site.until("a snapshot is saved", lambda: site.attempt(in_member(f"snapshot save - >{PKI}/snapshot.db")).returncode == 0)
+    in_snapshot = config_maps(site)
+    site.sh(f"kubectl create configmap later; {in_member('backup now')}")
+
+    (PKI / "key.txt").write_text(f"{IDENTITY}\n")
+    first = restore(site, "/var/lib/share", f"--restore-identity={PKI}/key.txt")
+    assert first > BUMP and config_maps(site) == in_snapshot | {"configmap/later"}
+
+    second = restore(site, f"{PKI}/snapshot.db", "--initial-cluster-token=second")
+    assert second > first + BUMP // 2 and config_maps(site) == in_snapshot
+
+
 @scenario(Need.CONTROL_PLANE)
 def kubeadm(site: Site) -> None:
     """Fault 10: plain `status` did not suggest TLS, and the guide had no backups."""
@@ -80,12 +161,12 @@ def kubeadm(site: Site) -> None:
         said = site.fails("kubectl exec -n kube-system etcd-node -- kuorum status", "serves only TLS", "--cacert")
         assert "may have been done" not in said
         status_shows(site, "healthy")
-        save = {"NODE": "node", "kuorum status": "kuorum snapshot save - >snapshot.db"}
-        site.sh(f"{block('kubeadm.md', 'Check the health', 0, save)}kuorum snapshot verify snapshot.db")
+        site.sh(f"{in_member('snapshot save - >snapshot.db')}kuorum snapshot verify snapshot.db")
         tag = MANIFEST.read_text().split("image: localhost/kuorum/etcd:")[1].split()[0]
         check_backups(site, tag)
         check_upgrade(site, tag)
     finally:
         stop.set()
         writer.join()
-    assert written and set(written) <= set(site.sh("kubectl get configmaps -o name").split())
+    assert written and set(written) <= config_maps(site)
+    check_restore(site)

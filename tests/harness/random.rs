@@ -60,6 +60,21 @@ pub fn seed(test: &str) -> u64 {
 }
 
 /// The size of a random test, such as its rounds. A variable of the environment may name another than the usual one.
+///
+/// | variable | what it counts |
+/// |---|---|
+/// | `KUORUM_KILL_ROUNDS`, `KUORUM_BACKUP_KILLS` | kills under load, and between backups; 1 s and 4 s each |
+/// | `KUORUM_FAULT_ROUNDS` | rounds of each kind of fault in a cluster; 4 s each |
+/// | `KUORUM_DAMAGE_ROUNDS`, `KUORUM_DISK_ROUNDS` | bytes flipped before a start, and disks filled; 3 s each |
+/// | `KUORUM_MOUNT_ROUNDS` | mounts and renames of a member's directories; the usual 16 cover every case |
+/// | `KUORUM_POWER_CUTS` | power cuts in each kind of start; 1000 tries all |
+/// | `KUORUM_DAMAGES` | pairs of a file and a kind of corruption; 1000 tries all |
+/// | `KUORUM_SALVAGE_TRIALS` | corrupt files for each salvaged member; 1000 tries all |
+/// | `KUORUM_UNDO_ROUNDS` | undos among racing writers and faults; the usual 4 cover every mode and fault |
+/// | `KUORUM_LOCK_TRIES` | attempts at a lock or an election while members pause; 100,000 take five minutes |
+/// | `KUORUM_BACKUP_MOMENTS` | revisions restored from a chain of backups |
+/// | `KUORUM_RANDOM_REQUESTS` | random requests that go to both Kuorum and etcd |
+/// | `KUORUM_PLUGIN_RELOADS` | replacements of a plugin under load |
 pub fn count<T: std::str::FromStr>(variable: &str, usual: T) -> T {
     let Ok(text) = std::env::var(variable) else { return usual };
     text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))

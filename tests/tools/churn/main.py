@@ -3,6 +3,10 @@
 Clients write, read and watch while members crash, lose their power, fill their disks and are replaced. A model must explain
 every revision and every reply. KUORUM_BIN names the binary, and tests/README.md lists what else a run needs.
 
+An error in a member's log fails the run, and so does a store that stays large after a defragmentation. Only while the checker
+fills a disk may a member refuse writes, log errors about disk space, or exit with such an error. A run of ten minutes or more
+without --faults must also reach the states in goals.py.
+
 The seed fixes the random choices, but not their timing, so a run is not repeated exactly. The last line begins with PASS or
 FAIL. After a failure, the logs and the disk images stay in a directory below TMPDIR.
 """

@@ -5,7 +5,8 @@
 //! Proposals have random ids, so the samples of two forks differ.
 //!
 //! Only two samples that no single log can have count as a difference. A missing sample proves nothing. So older builds
-//! may ignore the record, and it needs no feature level.
+//! may ignore the record, and it needs no feature level. Release 0.2.0 includes the record in the result of the `Hash`
+//! RPC, so members of different releases must be compared by `HashKV`.
 
 use bytes::Bytes;
 use kuorum_store::mvcc::{LastApplied, Store};

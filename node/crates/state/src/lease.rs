@@ -7,6 +7,10 @@
 //! A renewal updates the lease's expiry and leaves the schedule alone. The leader checks a lease at its last known
 //! expiry, and reschedules it then. So a hundred thousand leases that are renewed constantly cost one lookup per
 //! renewal.
+//!
+//! The TTL restarts in each leader's term, and a revocation is proposed only in the term that found the lease expired.
+//! With the feature gate `LeaseCheckpoint`, the next leader inherits the remaining time instead. A renewal then clears
+//! the checkpoint on every member before it is answered.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;

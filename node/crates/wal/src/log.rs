@@ -422,6 +422,10 @@ impl Log {
     }
 
     /// Zero-fills the file ahead of the next records, while the batches are small.
+    ///
+    /// An fdatasync within written blocks needs no commit of the file system's journal, so it is faster and waits less
+    /// for other writers. Filling a whole segment at once would pause writes at each new segment. Preallocated space
+    /// reads as zeros either way, so torn writes look the same.
     fn zero_fill_ahead(&mut self) {
         let batch_bytes = self.encoder.buffer.len();
         self.mean_batch_bytes = (self.mean_batch_bytes * (MEAN_BATCHES - 1) + batch_bytes) / MEAN_BATCHES;

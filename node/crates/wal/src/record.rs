@@ -1,9 +1,10 @@
 //! Encodes and decodes one WAL record in etcd's framing, without generated protobuf code.
 //!
 //! ```text
-//! frame   length u64 LE (low 56 bits: record bytes; top byte 0x80 | padding when there is padding) | record | zero
-//! padding to 8 bytes record  protobuf { 1: type, 2: crc32c, 3: data }, the crc rolling over the data of every record
-//! since the WAL began data    by type: metadata, entry, hard state, (crc: none), snapshot mark; all small protobufs
+//! frame   length u64 LE (low 56 bits: record bytes; top byte 0x80 | padding when there is padding) | record |
+//!         zero padding to 8 bytes
+//! record  protobuf { 1: type, 2: crc32c, 3: data }, the crc rolling over the data of every record since the WAL began
+//! data    by type: metadata, entry, hard state, (crc: none), snapshot mark; all small protobufs
 //! ```
 //!
 //! The crc covers only the data, so the decoder is strict about all else. It requires fields in ascending order, the

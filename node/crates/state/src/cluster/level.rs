@@ -3,7 +3,13 @@
 //! A build knows the levels from 0 to [`Level::MAX`]. It writes and sends nothing of a level above the cluster's, so
 //! builds run side by side, and each can be rolled back. Raising the level takes two steps. First every member raises
 //! its [`Fence`](super::Fence), which keeps older builds off its data. Then a Raft entry sets the level. The level
-//! never falls.
+//! never falls. A restore or a takeover does not wait for the fence of a member that has never run.
+//!
+//! These additions need no level:
+//! - a restore's marks on a plugin that it has switched off, or whose notices it has paused;
+//! - a peer RPC that changes nothing, if the peer has said that it knows the RPC;
+//! - the fingerprint of the Raft log, on which no entry's outcome depends;
+//! - spare values, and the markers and tail segments of backups, which older builds ignore.
 
 use std::fmt;
 

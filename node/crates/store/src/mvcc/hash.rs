@@ -6,6 +6,9 @@
 //!
 //! A large value is not read: its pointer has its CRC.
 //!
+//! The hash is not updated as keys change. Removing one record from it would need the CRC and the length of every other
+//! record in memory.
+//!
 //! The hash covers what etcd's covers (storage/mvcc/hash.go). At or below the compacted revision, that is only the
 //! version of each key that is visible at the requested revision. It never covers a tombstone exactly at the compacted
 //! revision, which older versions of etcd remove. When no key is visible at all, etcd skips nothing, and so hashes all

@@ -3,8 +3,9 @@
 //! ```text
 //! kv   key:   user key (00 written as 00 ff), 00 01, main revision and sub-revision, both inverted
 //!      value: flags, [created, version, lease as varints, user value]     (a tombstone ends after the flags)
-//!             A large value may be replaced by a pointer into a value file. The storage layer then sets the highest
-//! flag. rev  key:   main revision, sub-revision
+//!             A large value may be replaced by a pointer into a value file.
+//!             The storage layer then sets the highest flag.
+//! rev  key:   main revision, sub-revision
 //!      value: flags, record bytes, superseded bytes as varints, [created, version, lease as varints], user key
 //! ```
 //!

@@ -3,7 +3,8 @@
 /// Sizes that only a large store reaches. None of them is part of the format on disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StorageLimits {
-    /// The weight at which a write buffer is flushed.
+    /// The weight at which a write buffer is flushed. A larger buffer costs memory and lengthens WAL replay. A smaller
+    /// one causes more merges.
     pub(crate) full_buffer_bytes: u64,
     /// The disk space that any write needs besides its records, for manifests and the trailers of files.
     pub(crate) spare_bytes: u64,

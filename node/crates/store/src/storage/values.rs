@@ -7,8 +7,9 @@
 //! The record of an obsolete version may outlive its value. Nobody may follow its pointer.
 //!
 //! ```text
-//! pointer  address u64, stored length u32, length u32, CRC-32C of the value u32    (equal lengths: not compressed,
-//! else LZ4) ```
+//! pointer  address u64, stored length u32, length u32, CRC-32C of the value u32
+//!          (equal lengths: not compressed, else LZ4)
+//! ```
 
 mod appender;
 mod choice;

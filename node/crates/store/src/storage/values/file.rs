@@ -4,7 +4,8 @@
 //! 00000000000067108864   appended values. The name is the first address, and the file has nothing else.
 //! copy-17                the live values of neighbouring files, and then:
 //!                        extents (address u64, offset u32, length u32), first and end address u64, extents u32,
-//! CRC-32C u32 ```
+//!                        CRC-32C u32
+//! ```
 //!
 //! Numbers are big-endian. The checksum covers the extents and the numbers after them. A copy replaces all older files
 //! that begin within its addresses, if it has their live values (see [`super::overlap`]).

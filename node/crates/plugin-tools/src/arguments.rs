@@ -110,7 +110,8 @@ pub(super) enum PluginCommand {
     Activate(OnCluster<ActivateArgs>),
     /// Stop calling a plugin.
     ///
-    /// The history and the backups that the plugin has kept are not deleted until you accept their loss.
+    /// The history that a compaction plugin has kept stays until you accept its loss, or the store nears its quota. The
+    /// backups that a schedule has kept stay for one day, and then --backup-keep applies to them.
     Off(OnCluster<OffArgs>),
     /// Replace the current revision with the previous one.
     Rollback(OnCluster<RollbackArgs>),

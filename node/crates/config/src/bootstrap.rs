@@ -17,7 +17,7 @@ use super::{ClusterConfig, Config, Options};
 /// A member collects its writes for backups only twice in this time.
 const TAIL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// With `--backup-to`. A store that is written all day then costs 17,280 uploads a day.
-const TAIL_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
+pub(crate) const TAIL_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Sets the initial members, and the errors that forbid a bootstrap with them.
 pub(super) fn set_initial_members(settings: &Settings, cluster: &mut ClusterConfig) {

@@ -1,5 +1,6 @@
 //! Generates `docs/reference/flags.md` from the tables that the parsers use.
 
+use crate::bootstrap::TAIL_INTERVAL_DEFAULT;
 use crate::flags::{self, Flag, FlagEffect};
 use crate::{FeatureGates, environment, file, gates, legacy};
 
@@ -48,7 +49,11 @@ fn flag_row(flag: &Flag) -> [String; 5] {
         FlagEffect::Works => flag.about.to_owned(),
         FlagEffect::NoEffect(why) => format!("{} **No effect**: {why}.", flag.about),
     };
-    [format!("`--{}`", flag.name), variable, key, code(flag.default), meaning]
+    let default = match flag.name {
+        "backup-tail-interval" => format!("`{TAIL_INTERVAL_DEFAULT:?}` with `--backup-to`, else `{}`", flag.default),
+        _ => code(flag.default),
+    };
+    [format!("`--{}`", flag.name), variable, key, default, meaning]
 }
 
 fn page() -> String {

@@ -38,7 +38,7 @@ for writer in range(4):
     threading.Thread(target=write, args=[writer]).start()
 """
 WRITES_BEFORE_CUT = 1000
-# The commands of node/docs/installing.md.
+# The commands of installing.md and systemd.md.
 RESTORE = r"""sudo systemctl stop kuorum
 sudo mv -T /var/lib/kuorum/data /var/lib/kuorum/data.old
 printf 'ETCD_RESTORE_FROM=/var/backups/kuorum\nETCD_RESTORE_REVISION={revision}\nETCD_NOTIFY_CLIENTS=true\n' | sudo tee -a /etc/default/kuorum

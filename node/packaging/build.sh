@@ -5,6 +5,7 @@
 # Ubuntu, and Go with its module proxy, but not root. The same binary, source and system packages give the same bytes.
 #
 # release.sh adds a binary for arm64 and a root with its glibc, and sets NOTICES to a directory with the notices and the SBOM.
+# publish.sh sets IMAGE_NAME, which names the image and is the chart's default.
 set -euo pipefail
 shopt -s inherit_errexit
 export LC_ALL=C TZ=UTC
@@ -13,7 +14,7 @@ umask 022
 # The user that the chart and `docker run --user` name.
 readonly IMAGE_USER=65532
 # kubeadm appends /etcd to a repository. No runtime looks for a name below localhost in a public registry.
-readonly IMAGE_NAME=localhost/kuorum/etcd
+readonly IMAGE_NAME=${IMAGE_NAME:-localhost/kuorum/etcd}
 readonly NOT_FOR_DISTRIBUTION="These packages lack the third-party notices, and are not for distribution. Use: make release"
 readonly GO=${GO:-go}
 readonly GZIP_LEVEL=${GZIP_LEVEL:-9}
@@ -247,6 +248,7 @@ make_chart() {
   cp -R --no-preserve=mode "$here/chart" "$work/chart/kuorum"
   install -m 644 "$root/LICENSE" "$work/chart/kuorum"
   sed -i "s/^version: .*/version: $version/; s/^appVersion: .*/appVersion: $tag/" "$work/chart/kuorum/Chart.yaml"
+  sed -i "/^image:/,/^$/s|^  repository: .*|  repository: $IMAGE_NAME|" "$work/chart/kuorum/values.yaml"
   archive "$work/chart" kuorum | compress >"$made/kuorum-$version.tgz"
 }
 
@@ -268,6 +270,7 @@ publish() {
 
 [[ $# = [24] ]] || fail "usage: $0 BINARY DIRECTORY"
 [[ -f $1 && -x $1 ]] || fail "$1 is not an executable file"
+[[ $IMAGE_NAME =~ ^[a-z0-9][a-z0-9._:/-]*/etcd$ ]] || fail "IMAGE_NAME is $IMAGE_NAME, but must be in lower case and end in /etcd"
 check_tools
 binary=$(realpath "$1")
 destination=$2

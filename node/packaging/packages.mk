@@ -37,11 +37,12 @@ release: go-present ## the packages for distribution, for amd64 and arm64
 advisories: ## check the dependencies against the RustSec database
 	node/packaging/release.sh --advisories
 
-# Runs the packages of a release on glibc 2.28 and under qemu-user: a minute.
-GLIBC_ROOT ?= $(TARGET)/tools/glibc/x86_64-conda-linux-gnu/sysroot
+# Runs the packages of a release on glibc 2.28 and under qemu-user: a minute. On arm64, or with an empty GLIBC_ROOT, it runs only
+# this machine's packages, natively.
+GLIBC_ROOT ?= $(if $(filter x86_64,$(shell uname -m)),$(TARGET)/tools/glibc/x86_64-conda-linux-gnu/sysroot)
 
 release-test: ## run a release on glibc 2.28 and under qemu-user
-	tests/suites/deployment/release.py "$(PACKAGE_DIR)" "$(GLIBC_ROOT)"
+	tests/suites/deployment/release.py "$(PACKAGE_DIR)" $(if $(GLIBC_ROOT),"$(GLIBC_ROOT)")
 
 # Installs the .deb on Debian under qemu, and cuts its power. Says what it needs. tests/README.md has the details.
 CORES ?= 64

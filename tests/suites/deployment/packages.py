@@ -40,15 +40,16 @@ def build(packages: Path, umask: str = "022") -> None:
     run("sh", "-c", f'umask {umask} && GZIP_LEVEL=1 exec "$@"', "sh", script, os.environ["KUORUM_BIN"], packages)
 
 
-def unpack_image(packages: Path, bundle: Path, number: int = 0) -> Path:
-    """Unpacks one image of the index with umoci, which verifies every digest. Returns the root directory."""
+def unpack_image(packages: Path, bundle: Path, architecture: str | None = None) -> Path:
+    """Unpacks one architecture's image, by default this machine's, with umoci, which verifies every digest. Returns its root."""
     layout = bundle.with_suffix(".layout")
     layout.mkdir()
     run("tar", "-xf", only(packages, "*.oci.tar"), "-C", layout)
     # umoci cannot choose an architecture.
     (named,) = json.loads((layout / "index.json").read_text())["manifests"]
     index = json.loads((layout / "blobs" / named["digest"].replace(":", "/")).read_text())
-    (layout / "index.json").write_text(json.dumps(index | {"manifests": [named | index["manifests"][number]]}))
+    (chosen,) = (image for image in index["manifests"] if image["platform"]["architecture"] == (architecture or native()))
+    (layout / "index.json").write_text(json.dumps(index | {"manifests": [named | chosen]}))
     rootless = ["--rootless"] if os.getuid() else []
     run("umoci", "unpack", *rootless, "--image", f"{layout}:{run('umoci', 'list', '--layout', layout).strip()}", bundle)
     return bundle / "rootfs"

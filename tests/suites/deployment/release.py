@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Usage: release.py PACKAGES ROOT
+"""Usage: release.py PACKAGES [ROOT]
 
 Checks the packages of `make release`. The amd64 members run in a copy of ROOT/lib64, which has glibc 2.28. The arm64 member runs
-under qemu-user, on the glibc of its image.
+under qemu-user, on the glibc of its image. Without ROOT, only the packages of this machine's architecture run, on its own glibc.
 """
 
 import base64
@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.error import HTTPError
 
 from kuorum import Cluster, wait_for
-from packages import WORKSPACE, check_deb, check_image, check_tarball, only, run, unpack_image
+from packages import WORKSPACE, check_deb, check_image, check_tarball, native, only, run, unpack_image
 
 # One of each kind of part that the binary has.
 PARTS = ["tokio", "boon", "quickjs", "wasi-libc", "jemalloc", "rust-std", "preact"]
@@ -31,13 +31,13 @@ exec unshare --map-root-user --mount sh -ec '
 """
 
 
-def unpack(packages: Path, number: int, architecture: str) -> None:
+def unpack(packages: Path, architecture: str) -> None:
     """Unpacks the tarball into the directory `architecture`, and compares the .deb and the image with it."""
     prefix, deb = Path(architecture), Path(f"deb-{architecture}")
     prefix.mkdir()
     run("tar", "-xf", only(packages, f"*-{architecture}.tar.gz"), "-C", prefix, "--strip-components=1")
     run("dpkg-deb", "--extract", only(packages, f"*_{architecture}.deb"), deb)
-    image = unpack_image(packages, Path(f"image-{architecture}"), number)
+    image = unpack_image(packages, Path(f"image-{architecture}"), architecture)
     assert all(filecmp.cmp(prefix / "bin/kuorum", other / "bin/kuorum", shallow=False) for other in [deb / "usr", image / "usr/local"])
     for root in [prefix, deb / "usr", image / "usr"]:
         for name in ["THIRD-PARTY-NOTICES", "sbom.cdx.json"]:
@@ -68,13 +68,19 @@ def check_members(cluster: Cluster) -> None:
     cluster.stop()
 
 
-def check_cluster() -> None:
-    os.environ.update(KUORUM_BIN="./member", ARM64_MEMBER="n0")
+def check_cluster() -> Cluster:
+    """Three members each compile and enforce a plugin. Returns them stopped."""
     cluster = Cluster(".", 3, variables=())
     assert put(cluster, 0, "Yw==") == "ok"
     for arguments in [["load", f"{WORKSPACE}/tests/data/golden/c-guard.wasm", "--wait=180", "--deadline-ms=1000"], ["activate", "c-guard"]]:
         run("bin/kuorum", "plugin", *arguments, f"--endpoints=127.0.0.1:{cluster.ports[1]}")
     check_members(cluster)
+    return cluster
+
+
+def check_mixed_cluster() -> None:
+    os.environ["ARM64_MEMBER"] = "n0"
+    cluster = check_cluster()
     print("ok: one arm64 and two amd64 members form a cluster, and each compiles a plugin")
     os.environ["ARM64_MEMBER"] = "n1"
     for member in cluster.members:
@@ -83,10 +89,8 @@ def check_cluster() -> None:
     print("ok: each architecture opens the data of the other")
 
 
-def check_operation(architecture: str) -> None:
+def check_operation(architecture: str, *program: str) -> None:
     """One member loads the README's script and backs up. A second one restores that backup. All commands are the package's."""
-    os.environ["ARM64_MEMBER"] = "n0" if architecture == "arm64" else ""
-    program = ["./qemu", "../arm64/bin/kuorum"] if architecture == "arm64" else ["bin/kuorum"]
     first, second, backups = (Path(f"{architecture}-{name}") for name in ["first", "second", "backups"])
     for directory in [first, second, backups]:
         directory.mkdir()
@@ -114,17 +118,18 @@ def check_operation(architecture: str) -> None:
     print(f"ok: on {architecture}, a member serves, loads a script, backs up and restores")
 
 
-def main(packages: Path, old_root: Path) -> None:
-    if not (old_root / "lib64/libc-2.28.so").exists():
-        sys.exit(f"{old_root} has no lib64/libc-2.28.so: set GLIBC_ROOT as .github/CONTRIBUTING.md says")
-    assert run("sha256sum", "--check", "SHA256SUMS", cwd=packages).count(": OK") == 7
-    scratch = Path(tempfile.mkdtemp())
-    print(f"After a failure, the logs stay in {scratch}")
-    os.chdir(scratch)
-    for check in [check_tarball, check_deb, check_image]:
-        check(packages, scratch)
-    for number, architecture in enumerate(["amd64", "arm64"]):
-        unpack(packages, number, architecture)
+def check_natively(packages: Path) -> None:
+    unpack(packages, native())
+    os.chdir(native())
+    os.environ["KUORUM_BIN"] = "bin/kuorum"
+    check_cluster()
+    print(f"ok: three {native()} members form a cluster, and each compiles a plugin")
+    check_operation(native(), "bin/kuorum")
+
+
+def check_both_architectures(packages: Path, old_root: Path, scratch: Path) -> None:
+    for architecture in ["amd64", "arm64"]:
+        unpack(packages, architecture)
     os.chdir("amd64")
     shutil.copytree(old_root / "lib64", "lib64", symlinks=True)
     Path("proc").mkdir()
@@ -132,9 +137,27 @@ def main(packages: Path, old_root: Path) -> None:
         Path(name).write_text(script)
         Path(name).chmod(0o755)
     run("./qemu", "../image-arm64/rootfs/usr/local/bin/etcdctl", "version")
-    check_cluster()
-    for architecture in ["amd64", "arm64"]:
-        check_operation(architecture)
+    os.environ["KUORUM_BIN"] = "./member"
+    check_mixed_cluster()
+    os.environ["ARM64_MEMBER"] = ""
+    check_operation("amd64", "bin/kuorum")
+    os.environ["ARM64_MEMBER"] = "n0"
+    check_operation("arm64", "./qemu", "../arm64/bin/kuorum")
+
+
+def main(packages: Path, old_root: Path | None = None) -> None:
+    if old_root and not (old_root / "lib64/libc-2.28.so").exists():
+        sys.exit(f"{old_root} has no lib64/libc-2.28.so: run node/packaging/prepare-runner.sh test, or set GLIBC_ROOT")
+    assert run("sha256sum", "--check", "SHA256SUMS", cwd=packages).count(": OK") == 7
+    scratch = Path(tempfile.mkdtemp())
+    print(f"After a failure, the logs stay in {scratch}")
+    os.chdir(scratch)
+    for check in [check_tarball, check_deb, check_image]:
+        check(packages, scratch)
+    if old_root:
+        check_both_architectures(packages, old_root, scratch)
+    else:
+        check_natively(packages)
     shutil.rmtree(scratch)
 
 

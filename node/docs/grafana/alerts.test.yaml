@@ -282,7 +282,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
               summary: "Some revisions can't be restored from the backups of m0: kuorum backup list says which"
-              runbook_url: node/docs/reference/backups.md#gaps
+              runbook_url: node/docs/backup-and-restore.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
         exp_alerts: []
@@ -301,7 +301,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: a, instance: m0, severity: info}
             exp_annotations:
               summary: "Some revisions can't be restored from the backups of m0: kuorum backup list says which"
-              runbook_url: node/docs/reference/backups.md#gaps
+              runbook_url: node/docs/backup-and-restore.md#gaps
       - alertname: KuorumBackupGap
         eval_time: 80m
         exp_alerts: []
@@ -352,7 +352,7 @@ tests:
           - exp_labels: {job: kuorum, cluster: b, instance: m0, severity: warning}
             exp_annotations:
               summary: "m0 has repaired corrupt values: check its disk"
-              runbook_url: node/docs/reference/recovery.md#repair-of-corrupt-values
+              runbook_url: node/docs/disaster-recovery.md#repair-of-corrupt-values
   - name: a member that is cut off is no lost quorum
     interval: 1m
     input_series:

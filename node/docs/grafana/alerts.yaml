@@ -101,7 +101,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has repaired corrupt values: check its disk"
-          runbook_url: node/docs/reference/recovery.md#repair-of-corrupt-values
+          runbook_url: node/docs/disaster-recovery.md#repair-of-corrupt-values
       - alert: KuorumBackupsFail
         expr: increase(kuorum_backup_failures_total[1h]) > 3
         labels:
@@ -238,7 +238,7 @@ groups:
           severity: info
         annotations:
           summary: "Some revisions can't be restored from the backups of {{ $labels.instance }}: kuorum backup list says which"
-          runbook_url: node/docs/reference/backups.md#gaps
+          runbook_url: node/docs/backup-and-restore.md#gaps
       - alert: KuorumPluginFails
         expr: plugin_quarantined == 1
         for: 5m

@@ -15,7 +15,7 @@ use crate::remedies::NOT_IN_BACKUPS;
 
 const GUIDE: &str = "\"Run with Helm\"";
 pub(crate) const TWO_HISTORIES: &str = "stop the clients, decide which side is right, and follow \"Two histories\" in \
-    \"The Helm chart\", which keeps the data of both";
+    \"Run with Helm\", which keeps the data of both";
 
 pub(crate) const CORRECT_VALUE: &str = "remove that cause; for a wrong value, see \"Correct a bad value\" in \"Run with \
     Helm\"";
@@ -150,7 +150,7 @@ pub(crate) fn conflict_advice(state: &MemberState) -> Option<String> {
     let pod = state.pod.as_ref()?.named(&state.name);
     if state.wait_report.as_ref()?.is_dropped {
         return Some(format!(
-            "{}; but if this side is the right one, see \"Two histories\" in \"The Helm chart\"",
+            "{}; but if this side is the right one, see \"Two histories\" in \"Run with Helm\"",
             rejoin_step(pod)
         ));
     }
@@ -199,7 +199,7 @@ pub(crate) fn set_aside_advice(pod: PodName<'_>, path: &str) -> String {
     let file = "/tmp/set-aside.db";
     format!(
         "`{}` turns the copy into a snapshot, and `{}` lists the keys that differ; see \"Data that was set aside\" in \
-         \"The Helm chart\"",
+         \"Run with Helm\"",
         pod.exec(Command::Salvage { file, data_dir: path, wal_dir: None }),
         pod.exec(Command::KeysDiff { from: file })
     )

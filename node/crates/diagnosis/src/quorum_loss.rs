@@ -257,7 +257,7 @@ fn machine_advice(remedies: &Remedies<'_>, advice: &Advice) -> String {
         Advice::Restore => format!(
             "name all members in --endpoints, and start those that did not answer. No member that answers has data, \
              but any data on the others is newer than the backups. If {MOUNT}. Only if all data is lost, follow \
-             \"Restore the cluster from backups\" in the manual"
+             \"Restore a cluster\" in the manual"
         ),
     }
 }

@@ -9,6 +9,7 @@ import functools
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -98,7 +99,9 @@ class Publishing(unittest.TestCase):
         cls.registry = server.stdout.readline().strip()
         cls.image, cls.charts = (f"{cls.registry}/some-owner/kuorum/{name}" for name in ["etcd", "charts"])
         report = dict(line.split(": ", 1) for line in run(os.environ["KUORUM_BIN"], "--version").splitlines())
-        cls.version, cls.commit = report["Kuorum Version"], report["Git SHA"].ljust(40, "0")
+        cls.version = report["Kuorum Version"]
+        # If the binary names no commit, build.sh labels its image "unknown".
+        cls.commit = (report["Git SHA"] if re.fullmatch("[0-9a-f]{7,}", report["Git SHA"]) else "unknown").ljust(40, "0")
         cls.tag = f"{report['etcd Version']}-kuorum.{cls.version}"
 
         cls.packages, cls.rebuilt, notices = scratch / "the packages", scratch / "rebuilt", scratch / "notices"

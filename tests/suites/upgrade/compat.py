@@ -1,12 +1,16 @@
 #!/usr/bin/env python3
-"""Checks that what was written against the previous release still works: compat.py [PART]...
+"""Checks that what was written against the previous release still works: compat.py [--quick] [PART]... | --record
 
 Compares this tree and KUORUM_BIN with the commit PREVIOUS and its binary PREVIOUS_BIN. Version numbers excuse nothing.
 Each part lists facts about a release, such as "this flag has that default". Every fact of the previous release must still hold.
 cargo-semver-checks and buf add their rules.
+
+--record writes the previous release's facts of all parts but rust to tests/data/golden. --quick compares with that record, so it
+needs neither the old commit nor its binary. A run without either option also checks the record against the release.
 """
 
 import functools
+import itertools
 import json
 import os
 import re
@@ -20,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kuorum import Cluster
+from kuorum import Cluster, wait_for
 
 WORKSPACE = Path(__file__).resolve().parents[3]
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", WORKSPACE / "target")).resolve()
@@ -35,6 +39,8 @@ CRATES = ("kuorum", "kuorum_plugin_sdk")
 ID_KEYS = {"id", "root", "items", "impls", "fields", "variants", "implementations", "tuple"}
 # Rustdoc lists these, but no program on stable Rust can name them.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "TrivialClone"}
+# Some fields and metrics appear only at times, so a record has the facts that this many members agree on.
+RECORDING_RUNS = 3
 
 # These run in order, beside one member. Those that end in "json" have their fields compared.
 SESSION = """
@@ -237,8 +243,37 @@ def rust(release: Release) -> Iterator[str]:
         yield from signatures(crate, doc)
 
 
+def protobuf_field(message: Any, field: Any) -> str:
+    words = [field.get("typeName") or field["type"].removeprefix("TYPE_").lower()]
+    if field["label"] != "LABEL_OPTIONAL":
+        words.append(field["label"].removeprefix("LABEL_").lower())
+    if "oneofIndex" in field:
+        words.append("optional" if field.get("proto3Optional") else f"in {message['oneofDecl'][field['oneofIndex']]['name']}")
+    if field["jsonName"] != re.sub("_+(.?)", lambda found: found[1].upper(), field["name"]):
+        words.append(f"as {field['jsonName']}")
+    return f"{field['name']} = {field['number']} {' '.join(words)}"
+
+
+def protobuf_declarations(scope: str, parent: Any) -> Iterator[str]:
+    for kind in ("messageType", "nestedType", "enumType", "service"):
+        for item in parent.get(kind, []):
+            name = f"{scope}{item['name']}"
+            yield name
+            yield from (f"{name}.{protobuf_field(item, field)}" for field in item.get("field", []))
+            yield from (f"{name}.{value['name']} = {value['number']}" for value in item.get("value", []))
+            yield from (f"{name} reserves {reserved}" for reserved in item.get("reservedName", []))
+            yield from (f"{name} reserves {numbers['start']}..{numbers['end']}" for numbers in item.get("reservedRange", []))
+            for method in item.get("method", []):
+                request, response = ("stream " if method.get(f"{side}Streaming") else "" for side in ("client", "server"))
+                yield f"{name}.{method['name']}({request}{method['inputType']}) returns {response}{method['outputType']}"
+            yield from protobuf_declarations(f"{name}.", item)
+
+
 def protobuf(release: Release) -> Iterator[str]:
-    yield from run(*BUF, "ls-files", cwd=release.tree / "proto/proto").split()
+    descriptors = run(*BUF, "build", "--exclude-source-info", "--output=-#format=json", cwd=release.tree / "proto/proto")
+    for file in json.loads(descriptors)["file"]:
+        facts = [f"package {file['package']} in {file.get('syntax', 'proto2')}", *protobuf_declarations("", file)]
+        yield from (f"{file['name']}: {fact.replace(f'.{file["package"]}.', '')}" for fact in facts)
 
 
 def wit(release: Release) -> Iterator[str]:
@@ -313,14 +348,22 @@ def session(release: Release) -> tuple[dict[str, str], str]:
     address = os.environ["KUORUM_ENDPOINTS"] = f"127.0.0.1:{cluster.ports[0]}"
     # `keys restore` keeps its journal in the cache directory.
     env = os.environ | {"XDG_CACHE_HOME": str(home / "cache")}
+
+    def execute(line: str) -> subprocess.CompletedProcess[str]:
+        # The exit code 1 may be a finding, such as the alarm below.
+        return subprocess.run([release.binary, *line.split()], cwd=home, env=env, text=True, capture_output=True, check=False)
+
+    def has_verified_backup() -> bool:
+        return bool(json.loads(execute("status --output json").stdout).get("last_verified_backup"))
+
     outputs = {}
     for line in SESSION.strip().splitlines():
         cluster.ask(0, "kv/put", key="L2EvYi9j", value="MQ==")  # /a/b/c=1
         if line.startswith("status"):
+            wait_for("the member has verified its backup", has_verified_backup, 120)
             member = cluster.ask(0, "maintenance/status")["header"]["member_id"]
             cluster.ask(0, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
-        # The exit code 1 may be a finding, such as that alarm.
-        done = subprocess.run([release.binary, *line.split()], cwd=home, env=env, text=True, capture_output=True, check=False)
+        done = execute(line)
         if line.endswith("json"):
             outputs[line] = done.stdout.strip() or sys.exit(f"FAILED: {release.binary} {line}\n{done.stderr}")
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:
@@ -342,7 +385,7 @@ def json_fields(release: Release) -> Iterator[str]:
     for line, text in session(release)[0].items():
         while text:
             value, end = json.JSONDecoder().raw_decode(text)
-            yield from fields(f"{line}: ", value)
+            yield from fields(f"{line}: $", value)
             text = text[end:].lstrip()
 
 
@@ -366,47 +409,127 @@ def tool_commands(part: str, old: Path, new: Path) -> Iterator[list[str | Path]]
 
 # Each part with facts that every release has. Without one of them, the part has failed to read its input.
 PARTS: dict[str, Any] = {
-    "protobuf": (protobuf, ["kuorum/v1/plugins.proto"]),
+    "protobuf": (protobuf, ["mvccpb/mvcc.proto: KeyValue.key = 1 bytes"]),
     "wit": (wit, ["interface admission { demands only ['check']"]),
     "flags": (flags, ["--name 'default'", "gate AllAlpha=false"]),
     "commands": (commands, ["kuorum plugin load --output=json"]),
-    "json": (json_fields, ["plugin list --output json: .policy_epoch is int"]),
+    "json": (json_fields, ["plugin list --output json: $.policy_epoch is int", *(f"{line}: $" for line in re.findall(".*json$", SESSION, re.M))]),
     "metrics": (metrics, ["etcd_server_has_leader is a gauge", "served: etcd_server_has_leader gauge"]),
     "rust": (rust, ["kuorum::config::RestoreConfig::skip_hash_check: bool", "kuorum_plugin_sdk::Plugin"]),
 }
+# The part rust takes minutes.
+QUICK_PARTS = [part for part in PARTS if part != "rust"]
 
 
-def holds(part: str, old: Release, new: Release) -> bool:
-    facts, known = PARTS[part]
-    promised = set(facts(old))
-    breaks = [f"not found in the previous release: {fact}" for fact in known if fact not in promised]
-    breaks += [f"no longer holds: {fact}" for fact in sorted(promised - set(facts(new)))]
-    codes = [subprocess.call(command) for command in tool_commands(part, old.tree, new.tree)]
-    is_kept = not breaks and not any(codes)
-    print(f"{part}: {'ok' if is_kept else 'FAILED'}, {len(promised)} facts", *breaks, sep="\n  ", flush=True)
-    return is_kept
+def facts_of(part: str, release: Release) -> set[str]:
+    return set(PARTS[part][0](release))
 
 
-def main(scratch: Path) -> None:
-    parts = sys.argv[1:] or list(PARTS)
-    if set(parts) - PARTS.keys() or {"PREVIOUS", "PREVIOUS_BIN", "KUORUM_BIN"} - os.environ.keys():
-        sys.exit(f"{__doc__}\nThe parts: {' '.join(PARTS)}")
-    old = Release(scratch / "previous", Path(os.environ["PREVIOUS_BIN"]).resolve())
-    new = Release(scratch / "current", Path(os.environ["KUORUM_BIN"]).resolve())
-    if "rust" in parts and not SEMVER_CHECKS.exists():
-        sys.exit(f"cargo-semver-checks is missing: run {INSTALL}")
-    if old.binary.samefile(new.binary):
-        sys.exit("FAILED: PREVIOUS_BIN and KUORUM_BIN are the same file")
-    run("git", "archive", "--prefix=previous/", "--output", scratch / "previous.tar", os.environ["PREVIOUS"], cwd=WORKSPACE)
-    run("tar", "-xf", "previous.tar", cwd=scratch)
+def write_record(path: Path, facts: dict[str, set[str]]) -> None:
+    """Facts of the form "SUBJECT: REST" share a line "SUBJECT:", below which each has its indented rest."""
+    lines = ["# Written by `make compat-record`. Never change it to make a test pass."]
+    for part, found in facts.items():
+        lines += ["", f"[{part}]"]
+        for (subject, colon), group in itertools.groupby(sorted(fact.partition(": ") for fact in found), lambda split: split[:2]):
+            lines += [f"{subject}:", *(f"  {rest}" for *_, rest in group)] if colon else [subject]
+    path.write_text("\n".join(lines) + "\n")
+    assert read_record(path) == facts, "a fact does not fit the format of the record"
+
+
+def read_record(path: Path) -> dict[str, set[str]]:
+    facts: dict[str, set[str]] = {}
+    for part, text in re.findall(r"^\[(\w+)\]\n((?:.+\n)*)", path.read_text(), re.M):
+        facts[part] = set()
+        for head, below in re.findall(r"(.+)\n((?:  .*\n)*)", text):
+            facts[part] |= {f"{head} {rest[2:]}" for rest in below.splitlines()} or {head}
+    return facts
+
+
+def report(part: str, promised: set[str], breaks: list[str]) -> bool:
+    print(f"{part}: {'FAILED' if breaks else 'ok'}, {len(promised)} facts", *breaks, sep="\n  ", flush=True)
+    return not breaks
+
+
+def missing_from(promised: set[str], part: str, source: str) -> list[str]:
+    return [f"not found in {source}: {fact}" for fact in PARTS[part][1] if fact not in promised]
+
+
+def broken_by(new: Release, part: str, promised: set[str]) -> list[str]:
+    return [f"no longer holds: {fact}" for fact in sorted(promised - facts_of(part, new))]
+
+
+def holds(part: str, old: Release, new: Release, recorded: set[str]) -> bool:
+    promised = facts_of(part, old)
+    breaks = missing_from(promised, part, "the previous release") + broken_by(new, part, promised)
+    breaks += [f"recorded, but not found in the previous release: {fact}" for fact in sorted(recorded - promised)]
+    breaks += ["see the report above" for command in tool_commands(part, old.tree, new.tree) if subprocess.call(command)]
+    return report(part, promised, breaks)
+
+
+def record_holds(part: str, new: Release, recorded: set[str]) -> bool:
+    return report(part, recorded, missing_from(recorded, part, "the record (run make compat-record)") + broken_by(new, part, recorded))
+
+
+def previous_release(tree: Path) -> Release:
+    tree.mkdir()
+    run("git", "archive", "--output", tree.with_suffix(".tar"), os.environ["PREVIOUS"], cwd=WORKSPACE)
+    run("tar", "-xf", tree.with_suffix(".tar"), cwd=tree)
+    return Release(tree, Path(os.environ["PREVIOUS_BIN"]).resolve())
+
+
+def current_release(tree: Path) -> Release:
     for name in run("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", cwd=WORKSPACE).split("\0"):
         if (WORKSPACE / name).is_file():
-            (new.tree / name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(WORKSPACE / name, new.tree / name)
-    if broken := [part for part in parts if not holds(part, old, new)]:
+            (tree / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(WORKSPACE / name, tree / name)
+    return Release(tree, Path(os.environ["KUORUM_BIN"]).resolve())
+
+
+def record(scratch: Path, path: Path) -> None:
+    runs = [previous_release(scratch / f"previous-{number}") for number in range(RECORDING_RUNS)]
+    facts = {part: set.intersection(*(facts_of(part, old) for old in runs)) for part in QUICK_PARTS}
+    if not all([report(part, found, missing_from(found, part, "the previous release")) for part, found in facts.items()]):
+        sys.exit("FAILED: nothing is recorded")
+    write_record(path, facts)
+    print(f"Recorded {path.relative_to(WORKSPACE)}")
+
+
+def compare_with_record(scratch: Path, path: Path, parts: list[str]) -> list[str]:
+    """Returns the broken parts."""
+    if not path.exists():
+        sys.exit(f"FAILED: {path.relative_to(WORKSPACE)} is missing: run make compat-record")
+    recorded, new = read_record(path), current_release(scratch / "current")
+    return [part for part in parts if not record_holds(part, new, recorded.get(part, set()))]
+
+
+def compare_with_release(scratch: Path, path: Path, parts: list[str]) -> list[str]:
+    """Returns the broken parts."""
+    if "rust" in parts and not SEMVER_CHECKS.exists():
+        sys.exit(f"cargo-semver-checks is missing: run {INSTALL}")
+    old, new = previous_release(scratch / "previous"), current_release(scratch / "current")
+    if old.binary.samefile(new.binary):
+        sys.exit("FAILED: PREVIOUS_BIN and KUORUM_BIN are the same file")
+    # PREVIOUS may name an older release, which has no record.
+    recorded = read_record(path) if path.exists() else {}
+    return [part for part in parts if not holds(part, old, new, recorded.get(part, set()))]
+
+
+def main(scratch: Path, arguments: list[str]) -> None:
+    option = arguments.pop(0) if arguments[:1] in (["--quick"], ["--record"]) else ""
+    allowed, binaries = {
+        "": (list(PARTS), {"PREVIOUS_BIN", "KUORUM_BIN"}),
+        "--quick": (QUICK_PARTS, {"KUORUM_BIN"}),
+        "--record": ([], {"PREVIOUS_BIN"}),
+    }[option]
+    if set(arguments) - set(allowed) or {"PREVIOUS", *binaries} - os.environ.keys():
+        sys.exit(f"{__doc__}\nThe parts: {' '.join(PARTS)}")
+    path = WORKSPACE / f"tests/data/golden/interfaces-{os.environ['PREVIOUS']}.txt"
+    if option == "--record":
+        record(scratch, path)
+    elif broken := (compare_with_record if option else compare_with_release)(scratch, path, arguments or allowed):
         sys.exit(f"FAILED: {', '.join(broken)}")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
-        main(Path(directory))
+        main(Path(directory), sys.argv[1:])

@@ -1,4 +1,5 @@
 # The commands of the project. `make help` lists them. CI runs `make test` and `make test-all`.
+# The times in comments are for two cores. The first build of each kind takes up to 25 minutes more.
 
 SHELL := bash
 .SHELLFLAGS := -o pipefail -c
@@ -92,11 +93,12 @@ side_by_side = mkdir -p $(TARGET); nice $(MAKE) $2 >$(TARGET)/background.log 2>&
 
 # The foreground parts leave a core idle, and have their cheap checks first. The background parts only compute, so they can take that core.
 test-all: setup ## the linters and all other tests; installs what they need
-	+$(call side_by_side,lint-sources alerts script-test lint-build package-test chart-test console-test,oracle sim-test rules-test)
-	+$(call side_by_side,pods-quick long-test,builtins-quick)
+	+$(call side_by_side,lint-sources alerts script-test lint-build compat-quick package-test chart-test console-test,oracle sim-test rules-test)
+	+$(call side_by_side,publish-test pods-quick long-test,builtins-quick)
 
 test-fresh: setup sim-fresh random-test ## the random tests and the simulation, with fresh seeds
 
+# One to three minutes.
 lint: lint-sources ## all formatters, linters and source rules
 	$(CARGO) test --quiet --package kuorum-tidy
 	$(CARGO) clippy --workspace --no-default-features --all-targets $(ALL_FEATURES) -- -D warnings

@@ -6,7 +6,7 @@ show_test = $(call cargo.$1,test) --test suites -- --include-ignored --nocapture
 ##@ Long runs, outside of test-all
 
 # The same plugins in all four languages, and a backup of 200 MiB through Go. `make test-all` leaves out Python. Needs
-# componentize-py in the PATH.
+# componentize-py in the PATH, and takes minutes.
 languages-test: suite-binary ## the same plugins in Rust, JavaScript, Go and Python
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_LANGUAGES=rust,js,go,python KUORUM_TARGET_MIB=200 \
 		$(call show_test,$(SUITE_PROFILE)) plugin::languages:: plugin::state::a_daily_compaction
@@ -24,7 +24,7 @@ tail-test: suite-binary oracle ## lose a cluster 20 times under load, and restor
 
 # More simulation seeds than the unit tests run. Stops at the first seed that violates an invariant and says
 # how to replay it. With SEEDS=1000000..1010000, volumes are lost, unmounted, rolled back and damaged, and the members recover.
-# From 2000000 to 3000000 they have the shipped limits.
+# From 2000000 to 3000000 they have the shipped limits. The default seeds take 12 minutes.
 SEEDS ?= 0..10000
 
 sim: ## simulate 10,000 clusters: SEEDS=0..500
@@ -32,7 +32,7 @@ sim: ## simulate 10,000 clusters: SEEDS=0..500
 	$(TARGET)/fast/sim --seeds $(SEEDS)
 
 # The parsers under libFuzzer, one after the other. `make test-all` runs the same targets on a few thousand mutations. Needs a C++
-# compiler and `cargo install cargo-fuzz`. An input that breaks a rule is kept in node/fuzz/artifacts.
+# compiler and `cargo install cargo-fuzz`. An input that breaks a rule is kept in node/fuzz/artifacts. All targets take 80 minutes.
 FUZZ ?= $(basename $(notdir $(wildcard node/fuzz/targets/*.rs)))
 FUZZ_SECONDS ?= 600
 
@@ -52,7 +52,7 @@ drills: suite-binary oracle ## provoke each problem of `kuorum status`: DRILLS=l
 	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) KUORUM_DRILLS=$(DRILLS) KUORUM_STATUS_ROUNDS=20 $(FRESH_SEED) \
 		$(call show_test,$(SUITE_PROFILE)) monitoring::drills::
 
-# tests/README.md explains the variables.
+# Over an hour. tests/harness/random.rs explains the counts. KUORUM_PROCEDURES=all runs each recovery procedure on every kind of cluster.
 blackbox-full: oracle ## the tests of the binary, with many more kills and faults
 	$(FRESH_SEED) $(MAKE) blackbox KUORUM_KILL_ROUNDS=200 KUORUM_FAULT_ROUNDS=100 KUORUM_PLUGIN_RELOADS=1000 KUORUM_DAMAGE_ROUNDS=200 \
 		KUORUM_BACKUP_MOMENTS=100 KUORUM_BACKUP_KILLS=30 KUORUM_INTERRUPTIONS=25 KUORUM_USER_REQUESTS=100000 \
@@ -94,11 +94,16 @@ upgrade-test: suite-binary $(PREVIOUS_BIN) ## a rolling upgrade from a release, 
 	$(call cargo.$(SUITE_PROFILE),build) --features programs --bin upgrade --test tidy
 	KUORUM_BIN=$(KUORUM_BIN) $(FRESH_SEED) $(TARGET)/$(SUITE_PROFILE:dev=debug)/upgrade $(PREVIOUS_BIN)
 
-# Compares the public interfaces with the previous release's. Only some: make compat COMPAT='flags json'
+# Compares the public interfaces with the previous release's, which takes minutes. Only some: make compat COMPAT='flags json'
 compat: suite-binary $(PREVIOUS_BIN) ## compare the public interfaces with a release: COMPAT='flags json'
 	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/upgrade/compat.py $(COMPAT)
 
-# kubeadm moves from etcd to the image, and joins, upgrades and resets a second node, with a stand-in for the kubelet. Says what it needs.
+# Writes the facts that `make compat-quick` compares with. Run it after each change of PREVIOUS.
+compat-record: $(PREVIOUS_BIN) ## record the public interfaces of a release
+	PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) tests/suites/upgrade/compat.py --record
+
+# kubeadm moves from etcd to the image, and joins, upgrades and resets a second node, with a stand-in for the kubelet: three minutes.
+# Needs root, kubeadm, kubectl and kube-apiserver, and names the other programs that are missing.
 deployment-test: suite-binary oracle ## kubeadm joins and resets a second node
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH:$(TARGET)/tools tests/suites/deployment/kubeadm_join.py
 
@@ -143,7 +148,7 @@ bench: oracle build bench-client ## measure Kuorum and etcd: BENCH='--row "put, 
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum KUORUM_ORACLE_DIR=$(ORACLE) $(TARGET)/release/bench $(BENCH)
 
 # The scenarios in which a greedy client, a slow plugin or a killed leader must not delay others. `make test` and `make test-all` run
-# them without their bounds, which need an idle machine. To allow twice each bound: make latency-test LATENCY_PERCENT=200
+# them without their bounds, which need an idle machine. Takes minutes. To allow twice each bound: make latency-test LATENCY_PERCENT=200
 LATENCY_PERCENT ?= 100
 
 latency-test: JOBS = 1
@@ -191,6 +196,13 @@ microbench: ## the inner loops
 
 ##@ Other programs
 
+# The test suites of etcd and Kubernetes, on Kuorum and on etcd. It needs root or user namespaces, and an idle machine.
+# Only some: make conformance CONFORMANCE='e2e --store kuorum --only Watch'. The logs go to $(TARGET)/conformance.
+CONFORMANCE ?=
+
+conformance: suite-binary oracle ## the suites of etcd and Kubernetes: CONFORMANCE=e2e
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) GO=$(GO) python3 -B tests/suites/conformance/conformance.py $(CONFORMANCE)
+
 # Patroni and PostgreSQL on three members, of which some are killed: two minutes. Says what it needs.
 patroni: suite-binary ## Patroni and PostgreSQL on Kuorum
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/patroni.py
@@ -207,7 +219,8 @@ KUBERNETES_FACTS = gitVersion=$(KUBERNETES_VERSION) gitMajor=$(word 1,$(subst .,
 kubernetes: suite-binary $(KUBERNETES)/etcd.json ## Kubernetes on Kuorum
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes.py $(KUBERNETES)
 
-# The procedures of helm.md and kubeadm.md with real pods, on a node of its own. tests/README.md has the details.
+# The procedures of helm.md and kubeadm.md with real pods, on a node of its own: 25 minutes. tests/README.md has the details.
+# The first run also builds the last release and Kubernetes, which takes half an hour. With DNS_CACHE=30, CoreDNS caches its answers.
 # Only some: make pods-test PODS='scaling restore'. On another cluster: PODS_KUBECONFIG=FILE PODS_LOAD='kind load image-archive'
 PODS ?=
 PODS_KUBECONFIG ?=
@@ -218,15 +231,16 @@ PODS_COMMAND = $(if $(PODS_KUBECONFIG),tests/suites/deployment/pods.py --kubecon
 pods-test: setup suite-binary oracle $(PREVIOUS_BIN) $(if $(PODS_KUBECONFIG),,$(KUBERNETES)/kubeadm) ## the chart and kubeadm with real pods: PODS=scaling
 	$(PODS_VARIABLES) PREVIOUS=$(PREVIOUS) PREVIOUS_BIN=$(PREVIOUS_BIN) $(PODS_COMMAND) $(PODS)
 
-# The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Says what it needs.
+# The manual's rules for Kubernetes objects, under a kube-apiserver: a minute. Needs kube-apiserver and kubectl.
 kubernetes-rules: suite-binary ## the manual's CEL rules under a kube-apiserver
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_rules.py
 
-# A deleted namespace and a CRD return from the backups, and must outlast five minutes of controllers: seven minutes. Says what it needs.
+# A deleted namespace and a CRD return from the backups, and must outlast five minutes of controllers: seven minutes.
+# Needs kube-apiserver, kube-controller-manager and kubectl.
 kubernetes-undo: suite-binary ## restore a deleted namespace and a CRD under a kube-apiserver and its controllers
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/clients/kubernetes_undo.py
 
-# Kubernetes starts on three etcd members, which Kuorum follows and takes over.
+# Kubernetes starts on three etcd members, which Kuorum follows and takes over: two minutes.
 kubernetes-takeover: build $(KUBERNETES)/kubeadm $(ORACLE)/etcd ## take over the etcd of a running Kubernetes
 	KUORUM_BIN=$(TARGET)/$(PROFILE_DIR)/kuorum tests/suites/clients/kubernetes.py $(KUBERNETES) --take-over $(ORACLE)/etcd
 
@@ -242,6 +256,6 @@ $(KUBERNETES)/kubeadm: $(KUBERNETES_MODULE)/go.mod $(KUBERNETES_MODULE)/go.sum |
 client-libraries: suite-binary oracle ## the test suites of client libraries
 	KUORUM_BIN=$(KUORUM_BIN) PATH=$(ORACLE):$$PATH tests/suites/clients/libraries.py $(TARGET)/clients
 
-.PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full power-cuts soak upgrade-test compat deployment-test takeover-test webdav-test
+.PHONY: machines-test languages-test tail-test sim fuzz drills blackbox-full power-cuts soak upgrade-test compat compat-record deployment-test takeover-test webdav-test
 .PHONY: azure-test bench latency-test bench-quick profile bench-client microbench patroni kubernetes kubernetes-rules kubernetes-undo
-.PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd churn
+.PHONY: pods-test kubernetes-takeover client-libraries figures newest-etcd churn conformance

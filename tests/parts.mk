@@ -34,9 +34,11 @@ long-test: oracle ## the tests that `test` ignores, or any: TESTS=full_disk
 random-test: oracle ## the random tests, with a fresh seed
 	$(call run_tests,$(SUITE_PROFILE),random,KUORUM_BIN=$(KUORUM_BIN) $(FRESH_SEED))
 
+# 13 minutes.
 blackbox: oracle ## only the tests of the binary
 	$(call run_tests,$(SUITE_PROFILE),black-box,KUORUM_BIN=$(KUORUM_BIN))
 
+# Includes the ignored unit tests, and takes minutes.
 unit: oracle script-test rules-test ## only the tests without a server
 	$(call doc_tests,fast)
 	$(call run_tests,fast,unit)
@@ -63,12 +65,21 @@ sim-fresh: ## simulate 400 clusters with fresh seeds
 script-test: ## the unit tests in Go and Python
 	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) test $(GO_FLAGS) ./...
 	for plugin in $(PYTHON_PLUGINS); do PYTHONPATH=plugin-sdk/python python3 -B -m unittest discover -q -s $$plugin || exit 1; done
+	python3 -B -m unittest discover -q -s tests/suites/conformance
 
-# Packages the binary twice, and has each package serve a put.
+# Packages the binary twice, and has each package serve a put: 30 seconds.
 package-test: suite-binary ## have each package serve a put
 	KUORUM_BIN=$(KUORUM_BIN) tests/suites/deployment/packages.py
 
-# Needs no Kubernetes. `make setup` installs helm if it is missing.
+# All parts of `make compat` but the Rust items. It needs neither the previous release's binary nor its commit.
+compat-quick: suite-binary ## compare the public interfaces with the record of the last release
+	KUORUM_BIN=$(KUORUM_BIN) PREVIOUS=$(PREVIOUS) tests/suites/upgrade/compat.py --quick $(COMPAT)
+
+# Pushes to a registry on loopback, with stand-ins for GitHub and crates.io: half a minute.
+publish-test: suite-binary $(ORACLE)/registry ## the steps of the release workflow
+	KUORUM_BIN=$(KUORUM_BIN) KUORUM_ORACLE_DIR=$(ORACLE) PATH="$$PATH:$(TARGET)/tools" tests/suites/deployment/publish.py
+
+# Takes ten seconds, and needs no Kubernetes. `make setup` installs helm if it is missing.
 chart-test: ## render the Helm chart as a dependency, and with refused values
 	PATH="$$PATH:$(TARGET)/tools" tests/suites/deployment/chart.py
 
@@ -79,7 +90,7 @@ pods-quick: suite-binary oracle ## three scenarios with real pods, if the machin
 	$(PODS_VARIABLES) tests/tools/pods-test.sh $(TARGET)/tools prebuilt passwords lost_quorum wrong_image || \
 		{ [ $$? = 77 ] && echo "NOT RUN: this machine can't run pods, so the chart was only rendered. The line above says why."; }
 
-# The console in headless Chromium, against three members. Only some: make console-test CONSOLE='-k login'
+# The console in headless Chromium, against three members: two minutes. Only some: make console-test CONSOLE='-k login'
 CONSOLE ?=
 
 console-test: suite-binary ## the console in Chromium: CONSOLE='-k login'
@@ -106,14 +117,16 @@ PYTHON_TOOLS := $(TARGET)/tools/python/bin
 NODE_TOOLS := $(TARGET)/tools/node/node_modules
 
 # `make setup` installs the linters.
-lint-scripts: ## the linters of shell, Python, Go and JavaScript
+lint-scripts: ## the linters of shell, Python, Go, JavaScript and the workflows
 	shellcheck $(SHELL_SCRIPTS)
+	$(TARGET)/tools/actionlint .github/workflows/*.yml
 	$(PYTHON_TOOLS)/ruff check --cache-dir $(TARGET)/ruff $(filter %.py,$(SCRIPTS))
 	$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy $(filter-out $(addsuffix /%,$(PYTHON_PLUGINS)),$(filter %.py,$(SCRIPTS)))
 	for plugin in $(PYTHON_PLUGINS); do \
 		$(PYTHON_TOOLS)/mypy --cache-dir $(TARGET)/mypy plugin-sdk/python/kuorum_sdk $$plugin/app.py || exit 1; \
 	done
-	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/suites/plugin/languages/go | grep .
+	! "$$($(GO) env GOROOT)/bin/gofmt" -l plugin-sdk/go tests/suites/plugin/languages/go tests/suites/conformance tests/suites/clients | grep .
+	cd tests/tools/oracle && CGO_ENABLED=0 $(GO) vet $(GO_FLAGS) ../../suites/conformance/program.go
 	cd plugin-sdk/go && CGO_ENABLED=0 $(GO) vet $(GO_FLAGS) ./...
 	cd node/console && NODE_PATH=$(NODE_TOOLS) $(NODE_TOOLS)/.bin/eslint --max-warnings 0
 	$(NODE_TOOLS)/.bin/tsc --project node/console
@@ -126,6 +139,7 @@ lint-scripts: ## the linters of shell, Python, Go and JavaScript
 ORACLE_OWN := walcheck mixedload registry chains handshake writer
 ORACLE_SOURCES := $(wildcard tests/tools/oracle/*.* tests/tools/oracle/*/*.go)
 
+# Four minutes.
 oracle: $(ORACLE)/etcd $(ORACLE)/etcdctl $(ORACLE)/etcdutl $(ORACLE)/versitygw $(ORACLE_OWN:%=$(ORACLE)/%) ## build etcd, its tools and an S3 server
 
 # Without DWARF, they build sooner. All Go commands here and in node/packaging/build.sh have these flags, and so share the compiled packages.
@@ -166,4 +180,4 @@ wasm-present: ## check that Rust builds for Wasm
 			"apt-get install rustc-web cargo-web rust-web-src lld" >&2; exit 1; }
 
 .PHONY: setup proto compile suite-binary long-test random-test blackbox unit rules-test sim-test sim-fresh script-test package-test
-.PHONY: chart-test pods-quick console-test alerts lint-sources lint-build lint-scripts oracle go-present wasm-present
+.PHONY: compat-quick publish-test chart-test pods-quick console-test alerts lint-sources lint-build lint-scripts oracle go-present wasm-present

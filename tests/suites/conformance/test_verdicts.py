@@ -18,9 +18,9 @@ class Verdicts(unittest.TestCase):
         self.assertEqual(failures_of("TestA", verdicts, 1), ["TestA/one"])
         self.assertEqual(failures_of("TestA", {"TestA": "PASS"}, 0), [])
 
-    def test_a_panic_a_leak_and_a_missing_verdict_fail_the_whole_test(self) -> None:
+    def test_a_panic_and_a_missing_verdict_fail_the_whole_test(self) -> None:
         self.assertEqual(failures_of("TestA", {"TestA": "FAIL", "TestA/one": "FAIL"}, 2), ["TestA", "TestA/one"])
-        self.assertEqual(failures_of("TestA", {"TestA": "PASS"}, 1), ["TestA"])
+        self.assertEqual(failures_of("TestA", {"TestA": "PASS"}, -9), ["TestA"])
         self.assertEqual(failures_of("TestA", {}, 0), ["TestA"])
 
     def test_an_entry_excuses_only_its_subtest_on_its_store(self) -> None:

@@ -60,7 +60,9 @@ def sources_of(pins: Path, module: str) -> Path:
 
 
 def copy_sources(sources: Path, destination: Path) -> None:
-    """Makes a writable copy of a part of Go's module cache."""
+    """Makes a writable copy of a part of Go's module cache, in place of an earlier copy."""
+    if destination.exists():
+        shutil.rmtree(destination)
     subprocess.run(["cp", "--recursive", "--no-preserve=mode", sources, destination], check=True)
 
 
@@ -68,8 +70,6 @@ def copy_sources(sources: Path, destination: Path) -> None:
 def patch_apiserver(place: Path) -> Path:
     """Returns a go.mod for Kubernetes whose storage tests start a program, where they would embed etcd."""
     copy = place / "apiserver"
-    if copy.exists():
-        shutil.rmtree(copy)
     copy_sources(sources_of(KUBERNETES_PINS, APISERVER), copy)
 
     server = copy / "pkg/storage/etcd3/testserver/test_server.go"
@@ -86,6 +86,18 @@ def patch_apiserver(place: Path) -> Path:
     return place / "go.mod"
 
 
+def complete_kubernetes(place: Path) -> Path:
+    """Returns a copy of Kubernetes with what its tests need from the repository, and what a Go module does not preserve."""
+    copy = place / "kubernetes"
+    copy_sources(sources_of(KUBERNETES_PINS, KUBERNETES), copy)
+    api = copy / "staging/src/k8s.io/api"
+    api.parent.mkdir(parents=True, exist_ok=True)
+    api.symlink_to(sources_of(KUBERNETES_PINS, "k8s.io/api"))
+    for script in copy.glob("test/integration/**/*.sh"):
+        script.chmod(0o755)
+    return copy
+
+
 def build(suite: str, place: Path) -> list[Package]:
     module, directories = SUITES[suite]
     # Tests of Kubernetes find their data by the path of their source file, which -trimpath would remove.
@@ -98,7 +110,7 @@ def build(suite: str, place: Path) -> list[Package]:
         pins = KUBERNETES_PINS
         flags.append(f"-modfile={patch_apiserver(place)}")
 
-    sources = sources_of(pins, module)
+    sources = complete_kubernetes(place) if module == KUBERNETES else sources_of(pins, module)
     packages = []
     for directory in directories:
         print(f"building {module}/{directory}", flush=True)

@@ -57,6 +57,9 @@ def enter(package: Package, programs: Path, arguments: list[str], log: Path) -> 
             arguments = [*arguments, f"-bin-dir={programs}"]
 
         script = ["ip link set lo up"]
+        if package.suite == "integration":
+            # kube-apiserver advertises the address of the default route. This one is reserved for documentation, and leads to loopback.
+            script += ["ip address add 192.0.2.1/32 dev lo", "ip route add default dev lo"]
         if package.suite == "robustness":
             Path(scratch, "index.html").touch()
             for port in FAILPOINT_PORTS:

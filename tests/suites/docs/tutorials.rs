@@ -112,8 +112,11 @@ fn the_front_page_tells_the_truth() {
     let mut shell = Shell::start(home.path(), Vec::new());
     let client = move_default_ports(&mut shell);
     // A reader leaves this command running and goes on in a second terminal. The binary is built already.
-    let (first, others) = steps.split_first().expect("there are commands");
-    assert_eq!(first.command, "make run");
+    let [run, test, others @ ..] = &steps[..] else { panic!("there are commands") };
+    assert!(run.command.starts_with("make run "), "{}", run.command);
+    // CI itself runs this command.
+    assert!(test.command.starts_with("make test "), "{}", test.command);
+    assert!(include_str!("../../../.ci/run").contains("\nmake test\n"));
     shell.run("CARGO=true CARGO_TARGET_DIR= make run >run.log 2>&1 &");
     let said = shell.wait_until_healthy("run.log");
     assert!(said.iter().any(|line| line.contains("is healthy")), "{said:#?}");
@@ -123,8 +126,11 @@ fn the_front_page_tells_the_truth() {
         let asked = format!("curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}\\n' -H '{header}' {client}/version");
         assert_eq!(shell.run(&asked).0.concat(), code, "{header}");
     }
-    std::fs::write(home.path().join("replicas.js"), crate::plugin::scripts::front_page_script()).unwrap();
-    shell.run(&format!("cp {}/replicas.js .", home.path().display()));
+    for (name, rest) in ["replicas.js", "off-hours.js"].into_iter().zip(front.split("```js\n").skip(1)) {
+        let (script, _) = rest.split_once("```").expect("its block ends");
+        std::fs::write(home.path().join(name), script).unwrap();
+        shell.run(&format!("cp {}/{name} .", home.path().display()));
+    }
     shell.follow(page, others);
 }
 

@@ -6,6 +6,18 @@ use super::workspace;
 
 /// Directories without pages of this project.
 const FOREIGN: [&str; 2] = [".git", "target"];
+/// The pages of the manual that tests generate from the code.
+const GENERATED: [&str; 3] = ["reference/cli.md", "reference/flags.md", "reference/metrics.md"];
+/// The pages of the contributor guide.
+const GUIDE: [&str; 5] = [
+    ".github/CONTRIBUTING.md",
+    "node/ARCHITECTURE.md",
+    "node/STORAGE.md",
+    "tests/README.md",
+    "tests/data/golden/README.md",
+];
+const MANUAL_WORDS_MAX: usize = 40_000;
+const GUIDE_WORDS_MAX: usize = 10_000;
 
 fn pages_below(directory: &Path, pages: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).unwrap() {
@@ -126,9 +138,27 @@ fn the_index_has_every_page_of_the_manual() {
     let mut pages = Vec::new();
     pages_below(&manual, &mut pages);
     for page in pages.iter().map(|page| page.strip_prefix(&manual).unwrap().display().to_string()) {
-        // The tour has an index of its own.
-        assert!(page == "README.md" || page.starts_with("tour/") || index.contains(&format!("]({page})")), "{page}");
+        // The other pages of that directory only forward the links that releases print.
+        let is_forwarding = page.starts_with("reference/") && !GENERATED.contains(&page.as_str());
+        assert!(page == "README.md" || is_forwarding || index.contains(&format!("]({page})")), "{page}");
     }
+}
+
+/// Counts words as `wc -w` does.
+fn words_in(pages: &[PathBuf]) -> usize {
+    pages.iter().map(|page| std::fs::read_to_string(page).unwrap().split_whitespace().count()).sum()
+}
+
+#[test]
+fn the_manual_and_the_contributor_guide_stay_short() {
+    let mut manual = Vec::new();
+    pages_below(&workspace().join("node/docs"), &mut manual);
+    manual.retain(|page| !GENERATED.iter().any(|generated| page.ends_with(generated)));
+    let words = words_in(&manual);
+    assert!(words <= MANUAL_WORDS_MAX, "the manual has {words} words: drop a topic that few need");
+
+    let words = words_in(&GUIDE.map(|page| workspace().join(page)));
+    assert!(words <= GUIDE_WORDS_MAX, "the contributor guide has {words} words: move details into the code");
 }
 
 #[test]

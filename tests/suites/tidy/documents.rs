@@ -168,10 +168,10 @@ fn a_link_that_leads_nowhere_is_seen() {
     assert_eq!(text_of("a\n```sh\n[b](c)\n```\nd").collect::<Vec<_>>(), [(1, "a"), (5, "d")]);
     assert_eq!(anchor_of(" What `A` can't do, at all"), "what-a-cant-do-at-all");
     let front = workspace().join("README.md");
-    for good in ["node/ARCHITECTURE.md", "node/ARCHITECTURE.md#crates", "#run-it", "https://nowhere.invalid/x"] {
+    for good in ["node/ARCHITECTURE.md", "node/ARCHITECTURE.md#crates", "#limits", "https://nowhere.invalid/x"] {
         assert_eq!(problem_of(&front, good), None);
     }
-    for bad in ["node/ARCHITECTURE.txt", "node/ARCHITECTURE.md#crites", "#ruin-it"] {
+    for bad in ["node/ARCHITECTURE.txt", "node/ARCHITECTURE.md#crites", "#limbs"] {
         assert!(problem_of(&front, bad).is_some(), "{bad}");
     }
 }

@@ -334,6 +334,9 @@ impl Site {
             Vec::from_iter(listed.into_inner().members.into_iter().map(|member| (member.name, member.is_learner)));
         roles.sort();
         assert_eq!(roles, NAMES.map(|name| (name.to_owned(), name == NAMES[LEARNER])));
-        eventually!(!self.status().contains("critical"), "{}", self.status());
+
+        // The comparison of set-aside data may yet raise a problem.
+        let is_settled = |status: String| !status.contains("is not compared with") && !status.contains("critical");
+        eventually!(is_settled(self.status()), "{}", self.status());
     }
 }

@@ -45,6 +45,8 @@ pub struct Summary {
     pub has_corrupt_end: bool,
     /// The fingerprint of the Raft log. It covers only the entries that are known to be committed.
     pub log: LogFingerprint,
+    /// The revision that was restored, before any bump, if the cluster began with a restore.
+    pub restored_revision: Option<i64>,
     pub users: Settings,
     pub plugins: Settings,
 }
@@ -162,6 +164,11 @@ fn coverage_from(evidence: &Evidence, copy: &Summary, live: &Summary) -> Coverag
     let is_proof_missing = needs_proof && !has_proof;
 
     if copy.log.contradicts(&live.log) {
+        // A restore begins a new Raft log, which contradicts every earlier one even if no write was lost.
+        if live.restored_revision.is_some_and(|restored| copy.revision <= restored) {
+            let text = "the copy is from before the cluster was restored, so their Raft logs can't be compared";
+            return Coverage::Unproved(text.to_owned());
+        }
         let text = "the copy and the cluster committed different Raft entries at the same index".to_owned();
         return if is_proof_missing { Coverage::Lacking(text) } else { Coverage::Unproved(text) };
     }
@@ -282,6 +289,9 @@ fn comes_before(live: &Version, wanted: &Version, exact_through: i64) -> bool {
 mod tests {
     use std::convert::Infallible;
 
+    use kuorum_store::mvcc::LastApplied;
+    use kuorum_wal::{Index, Term};
+
     use super::*;
 
     /// A store after writes such as `a=1`, `-a` and `a=?`, which is lost. `|` compacts. `~` is a lost entry that wrote
@@ -318,6 +328,7 @@ mod tests {
             uncommitted_entries: 0,
             has_corrupt_end: false,
             log: LogFingerprint::default(),
+            restored_revision: None,
             users,
             plugins,
         };
@@ -364,6 +375,22 @@ mod tests {
         ] {
             assert_eq!(check(copy, live, Default::default()), expected, "{copy} against {live}");
         }
+    }
+
+    #[test]
+    fn the_new_log_of_a_restore_proves_no_loss() {
+        let log =
+            |index, term| LogFingerprint::new(None, LastApplied { index: Index::new(index), term: Term::new(term) });
+        let compare = |restored_revision| {
+            let ((copy, copy_versions), (live, live_versions)) = (store("a=1 a=2"), store("a=1 a=2 a=3 |"));
+            let copy = Summary { log: log(5, 3), ..copy };
+            let live = Summary { log: log(9, 2), restored_revision, ..live };
+            decide(&copy, copy_versions.into_iter(), &live, live_versions.into_iter()).unwrap()
+        };
+
+        assert!(matches!(compare(Some(3)), Coverage::Unproved(_)));
+        assert!(matches!(compare(Some(2)), Coverage::Lacking(_)), "the copy is ahead of the restored revision");
+        assert!(matches!(compare(None), Coverage::Lacking(_)));
     }
 
     #[test]

@@ -11,14 +11,16 @@ use std::io::{self, BufRead, Read, Write};
 use bytes::{Buf as _, Bytes};
 use kuorum_base::clock::throttle;
 use kuorum_member::member_state::CopyRevision;
+use kuorum_proto::kuorum::v1::BackupCatalog;
 use kuorum_state::auth::{self, AuthState};
 use kuorum_state::fingerprint::{self, LogFingerprint};
-use kuorum_state::policy::epoch;
 use kuorum_state::policy::plugins::SavedPolicy;
+use kuorum_state::policy::{catalog, epoch};
 use kuorum_store::mvcc::StoreExport;
 use kuorum_store::mvcc::record;
 use kuorum_store::mvcc::revision::{ChangeId, Revision};
 use kuorum_store::storage::{Keyspace, StorageError};
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -59,6 +61,7 @@ pub fn summary(export: &StoreExport) -> Result<Summary, StorageError> {
         uncommitted_entries: 0,
         has_corrupt_end: false,
         log: LogFingerprint::new(export.sys_get(fingerprint::RECORD_KEY)?, export.applied),
+        restored_revision: restored_revision(export)?,
         users,
         plugins,
     })
@@ -77,6 +80,13 @@ fn user_settings(export: &StoreExport) -> Result<Settings, StorageError> {
         digests.insert(xxh3_128(b"enabled"));
     }
     Ok(Settings { generation: users.revision(), digests })
+}
+
+/// Reads the restored revision from the history record. A record that can't be decoded tells of no restore.
+fn restored_revision(export: &StoreExport) -> Result<Option<i64>, StorageError> {
+    let record = export.sys_get(catalog::RECORD_KEY)?.unwrap_or_default();
+    let history = BackupCatalog::decode(record).unwrap_or_default().history;
+    Ok(history.and_then(|history| history.restored).map(|restored| restored.revision))
 }
 
 /// Returns the policy epoch, with a digest of the name, component and configuration of each plugin revision.

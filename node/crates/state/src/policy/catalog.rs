@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 
 /// The key of the record in the store's `sys` keyspace.
-pub(crate) const RECORD_KEY: &[u8] = b"backup-catalog";
+pub const RECORD_KEY: &[u8] = b"backup-catalog";
 /// The targets that are remembered. Each member may have its own, and an operator may go back to an earlier one.
 const TARGETS_MAX: usize = 16;
 

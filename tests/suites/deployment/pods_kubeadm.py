@@ -113,7 +113,6 @@ def restore(site: Site, source: str, flag: str) -> int:
     restart_kubelet(site)
     site.until("the API server is ready", lambda: site.attempt("kubectl get --raw /readyz").returncode == 0)
     site.until("the restored cluster takes a backup", lambda: site.attempt(in_member("backup now")).returncode == 0)
-    status_shows(site, "backup target: +/var/lib/share")
     return int(json.loads(site.sh("kubectl get --raw /api/v1/namespaces"))["metadata"]["resourceVersion"])
 
 
@@ -138,9 +137,13 @@ def check_restore(site: Site) -> None:
     (PKI / "key.txt").write_text(f"{IDENTITY}\n")
     first = restore(site, "/var/lib/share", f"--restore-identity={PKI}/key.txt")
     assert first > BUMP and config_maps(site) == in_snapshot | {"configmap/later"}
+    status_shows(site, "backup target: +/var/lib/share")
 
     second = restore(site, f"{PKI}/snapshot.db", "--initial-cluster-token=second")
     assert second > first + BUMP // 2 and config_maps(site) == in_snapshot
+    site.until("status warns of the later backups", lambda: "backup-ahead" in site.attempt(in_member("status")).stdout)
+    site.sh(in_member("backup now --accept-loss"))
+    status_shows(site, "backup target: +/var/lib/share")
 
 
 @scenario(Need.CONTROL_PLANE)

@@ -93,8 +93,7 @@ def complete_kubernetes(place: Path) -> Path:
     api = copy / "staging/src/k8s.io/api"
     api.parent.mkdir(parents=True, exist_ok=True)
     api.symlink_to(sources_of(KUBERNETES_PINS, "k8s.io/api"))
-    for script in copy.glob("test/integration/**/*.sh"):
-        script.chmod(0o755)
+    (copy / "test/integration/client/testdata/exec-plugin.sh").chmod(0o755)
     return copy
 
 

@@ -197,6 +197,7 @@ microbench: ## the inner loops
 ##@ Other programs
 
 # The test suites of etcd and Kubernetes, on Kuorum and on etcd. It needs root or user namespaces, and an idle machine.
+# It takes about an hour, and the first build another twenty minutes.
 # Only some: make conformance CONFORMANCE='e2e --store kuorum --only Watch'. The logs go to $(TARGET)/conformance.
 CONFORMANCE ?=
 

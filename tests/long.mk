@@ -156,13 +156,14 @@ latency-test: ## check the latency of bystanders, on an idle machine
 	$(call run_tests,$(SUITE_PROFILE),latency,KUORUM_BIN=$(KUORUM_BIN) KUORUM_LATENCY_PERCENT=$(LATENCY_PERCENT))
 
 # Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: 45 minutes on
-# an idle machine. It builds the amd64 binary of `make release`, unless FIGURES_BIN names one. The pages must say which it was.
+# an idle machine. The pages describe the binary of `cargo install`, which this builds unless FIGURES_BIN names one.
 FIGURES_BIN ?=
+INSTALLED := $(TARGET)/installed
 NEWEST_ETCD := $(TARGET)/newest-etcd
 
 figures: go-present bench-client newest-etcd ## measure Kuorum and etcd, and write the manual's tables
-	binary="$(or $(abspath $(FIGURES_BIN)),$$(PROFILE=$(CARGO_PROFILE) node/packaging/release.sh --build amd64))" && \
-		KUORUM_BIN="$$binary" KUORUM_ORACLE_DIR=$(NEWEST_ETCD) $(TARGET)/release/bench --figures
+	$(if $(FIGURES_BIN),,$(CARGO) install --locked --path node --root $(INSTALLED))
+	KUORUM_BIN="$(or $(abspath $(FIGURES_BIN)),$(INSTALLED)/bin/kuorum)" KUORUM_ORACLE_DIR=$(NEWEST_ETCD) $(TARGET)/release/bench --figures
 
 # The oracle's version is pinned, so this upgrades a copy of its module.
 newest-etcd: go-present

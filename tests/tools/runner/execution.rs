@@ -103,7 +103,8 @@ impl Runner {
         log.rewind()?;
         log.read_to_end(&mut bytes)?;
         let mut output = String::from_utf8_lossy(&bytes).into_owned();
-        let has_passed = status.success() && output.contains("test result: ok. 1 passed; 0 failed; 0 ignored");
+        // libtest writes its summary in pieces, between which another thread of the test may log. This is one piece.
+        let has_passed = status.success() && output.contains(". 1 passed; 0 failed; 0 ignored");
         if has_passed {
             output = String::new();
         } else if has_timed_out {
@@ -208,6 +209,12 @@ mod tests {
         assert!(!passes("echo 'test result: ok. 0 passed; 0 failed; 1 ignored'"));
         let hung = run(&Runner::new(None, Duration::from_millis(100)), &format!("sleep 600; {PASSED}"));
         assert!(!hung.has_passed && hung.output.contains("killed after"), "{}", hung.output);
+    }
+
+    #[test]
+    fn a_log_line_inside_the_summary_does_not_fail_a_test() {
+        assert!(passes("printf 'test result: '; echo log >&2; echo 'ok. 1 passed; 0 failed; 0 ignored'"));
+        assert!(passes("printf 'test result: ok'; echo log >&2; echo '. 1 passed; 0 failed; 0 ignored'"));
     }
 
     #[test]

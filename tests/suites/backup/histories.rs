@@ -129,6 +129,40 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
     assert!(before.iter().all(|(path, content)| is_unfinished(path) || after.get(path) == Some(content)));
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_empty_cluster_names_the_backups_since_a_restore_whose_token_was_removed() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let usual_flags = member.flags.clone();
+    live(&member, "before", 2).await;
+    let snapshot = target.home.path().join("snapshot.db");
+    done(kuorum(&["snapshot", "save", snapshot.to_str().unwrap(), "--endpoints", &member.endpoint()]));
+
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.flags.extend([format!("--restore-from={}", snapshot.display()), "--initial-cluster-token=second".into()]);
+    member.restart().await;
+    let newest = live(&member, "since", 2).await;
+
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.flags.clone_from(&usual_flags);
+    member.flags.push("--auto-join".into());
+    member.start();
+    member.wait_for_log(&format!(" has revision {newest} from "));
+
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.flags = usual_flags;
+    member.restart().await;
+    eventually!(every = POLL, problem(&member, "earlier-history").is_some(), "{}", member.log_tail());
+    let reported = problem(&member, "earlier-history").unwrap();
+    let advice = reported["advice"].as_str().unwrap();
+    let history = advice.split_once("--restore-cluster=").unwrap().1.split_once(';').unwrap().0;
+    assert_eq!(target.value(&["--cluster", history]).await, "since");
+}
+
 /// Has a member with `--auto-join` lose its volume. It must wait, and name the place of its backups.
 async fn check_waits_beside_its_backups(member: &mut Member, place: &str) {
     put(member, "real").await;

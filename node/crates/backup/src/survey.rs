@@ -3,7 +3,7 @@
 //!
 //! A bootstrap with the same flags gives the same cluster id. A restore gives another id, so full backups also name an
 //! initial member. Older builds name none, but their verification markers name a member. A restored member has the id
-//! that its flags give it.
+//! that its flags give it. A cluster that has [replaced](Branches::with_replacements) one of these is its own too.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -109,7 +109,7 @@ pub fn survey(target: &mut dyn Target, wanted: Wanted<'_>) -> BackupSurvey {
 
     let candidates = match wanted {
         Wanted::OfInitialMembers(initial_members) => {
-            Verifiers::default().own(target, initial_members, branches.iter().collect())
+            Verifiers::default().own(target, initial_members, &branches, branches.iter().collect())
         }
         Wanted::AfterRestore(initial_members, planned) => {
             let mut candidates: Vec<&Branch> =
@@ -156,7 +156,7 @@ fn beyond_source<'a>(
         end.is_some_and(|end| branch.newest.index > end.index && branch.ends_with_other_change(end.last_change))
     };
     let same_history = restored.and_then(|id| branches.get(id)).filter(|own| is_ahead(own) || has_later_change(own));
-    let with_own_flags = branches.likeliest(branches.iter().filter(|own| initial_members.are_named_by(own)).collect());
+    let with_own_flags = branches.likeliest(initial_members.branches_in(branches));
 
     match planned.choice {
         RestoreChoice::PointInTime => Vec::new(),
@@ -185,8 +185,7 @@ fn restored_branch_past<'a>(
     initial_members: &InitialMembers,
     snapshot_revision: i64,
 ) -> Option<&'a Branch> {
-    let own = branches.iter().filter(|branch| initial_members.are_named_by(branch));
-    let newest = own.max_by_key(|branch| branch.newest.taken_ms)?;
+    let newest = initial_members.branches_in(branches).into_iter().max_by_key(|branch| branch.newest.taken_ms)?;
 
     // A bootstrapped cluster has had no restore, so the planned restore is not a leftover.
     let is_past_snapshot = newest.is_restored() && newest.newest.revision > snapshot_revision;
@@ -228,6 +227,11 @@ impl InitialMembers {
         }
         self.0.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
     }
+
+    /// Returns the branches that name these members, and those that have replaced them.
+    fn branches_in<'a>(&self, branches: &'a Branches) -> Vec<&'a Branch> {
+        branches.with_replacements(branches.iter().filter(|branch| self.are_named_by(branch)).collect())
+    }
 }
 
 impl OwnBackups {
@@ -243,24 +247,34 @@ impl OwnBackups {
 pub(crate) struct Verifiers(BTreeMap<u64, Option<MemberId>>);
 
 impl Verifiers {
-    /// Returns those `branches` whose cluster was bootstrapped or restored with these initial members. May download
-    /// markers from the target.
+    /// Returns those `candidates` among the `branches` whose cluster was bootstrapped or restored with these initial
+    /// members, or has replaced such a cluster. May download markers from the target.
     pub(crate) fn own<'a>(
         &mut self,
         target: &mut dyn Target,
         initial_members: &InitialMembers,
-        mut branches: Vec<&'a Branch>,
+        branches: &'a Branches,
+        candidates: Vec<&'a Branch>,
     ) -> Vec<&'a Branch> {
+        let is_candidate = |id: u64| candidates.iter().any(|branch| branch.id == id);
         // Forget the branches that are no longer in the target.
-        self.0.retain(|id, _| branches.iter().any(|branch| branch.id == *id));
+        self.0.retain(|id, _| is_candidate(*id));
 
-        branches.retain(|branch| {
+        let mut own = Vec::new();
+        for branch in branches.iter() {
             if initial_members.are_named_by(branch) {
-                return true;
+                own.push(branch);
+            } else if is_candidate(branch.id) {
+                let verifier = self.verifier(target, branch);
+                if verifier.is_some_and(|member| initial_members.0.contains(&member)) {
+                    own.push(branch);
+                }
             }
-            self.verifier(target, branch).is_some_and(|member| initial_members.0.contains(&member))
-        });
-        branches
+        }
+
+        let mut own = branches.with_replacements(own);
+        own.retain(|branch| is_candidate(branch.id));
+        own
     }
 
     /// Returns the member that verified a branch of an older build. Returns `None` if the branch names its initial
@@ -338,6 +352,16 @@ mod tests {
         assert_eq!(check(&[&bootstrapped("50 +h1+m1"), "b 70 +h2+m2+f77+e2"], "{}"), Some((50, 1)));
         assert_eq!(check(&[&bootstrapped("50 +h1+m1+ff1+e1"), "b 40 +h2+m2+ff2+r2"], "{}"), Some((40, 2)));
         assert_eq!(check(&["b 40 +h2+m2+ff1+r2", &bootstrapped("2 +h3+m3+ff1+e3")], "{}"), Some((40, 2)));
+    }
+
+    #[test]
+    fn a_cluster_that_was_restored_with_another_token_is_found_by_the_usual_flags() {
+        let fulls = ["a 50 +h1+m1+ff1+e1+nx,1", "b 60 +h2+m2+f77+r2+p-28-g0+nx,1"];
+        assert_eq!(check(&fulls, "{}"), Some((60, 2)));
+
+        // A leftover --restore-from must not restore the snapshot again.
+        let branches = Branches::of(&listing(&fulls), None);
+        assert_eq!(restored_branch_past(&branches, &initial_members(), 40).map(|branch| branch.id), Some(2));
     }
 
     #[test]

@@ -117,6 +117,41 @@ impl Branches {
         Some(last.id)
     }
 
+    /// Returns the branches `own` of some cluster, and the branches that have replaced them under other flags.
+    ///
+    /// A restore often takes a new token, which the operator removes afterwards. The usual flags then name only the
+    /// branches from before the restore, which lack all writes since.
+    pub(crate) fn with_replacements<'a>(&'a self, mut own: Vec<&'a Branch>) -> Vec<&'a Branch> {
+        let mut restored: Vec<&Branch> = self.iter().filter(|branch| branch.is_restored()).collect();
+        // The oldest comes first, because a replacement may have been replaced too.
+        restored.sort_by_key(|branch| branch.first_ms());
+        for branch in restored {
+            if self.is_replacement(branch, &own) {
+                own.push(branch);
+            }
+        }
+        own
+    }
+
+    /// Returns true if a restored branch is not among `own`, but began on the same members after one of those had ended.
+    fn is_replacement(&self, restored: &Branch, own: &[&Branch]) -> bool {
+        let is_own = |id: u64| own.iter().any(|branch| branch.id == id);
+        if is_own(restored.id) {
+            return false;
+        }
+
+        let parent = restored.parent.and_then(|parent| self.get(parent.branch?));
+        let comes_from_other_cluster = parent.is_some_and(|parent| !is_own(parent.id));
+        let is_rehearsal = self.overlapping(restored, u64::MAX).any(|other| is_own(other.id));
+        if comes_from_other_cluster || is_rehearsal {
+            return false;
+        }
+
+        own.iter().any(|earlier| {
+            earlier.last_ms(u64::MAX) < restored.first_ms() && earlier.names.shares_name_with(&restored.names)
+        })
+    }
+
     /// Checks whether the revision bump of the branch `id` was too small. Returns the highest revision of an earlier
     /// cluster with the same flags, if the bump did not pass it. Returns `None` if it did, or if there was no bump.
     pub(crate) fn reused_revision(&self, id: u64) -> Option<i64> {
@@ -242,6 +277,26 @@ mod tests {
     fn a_bump_that_falls_short_is_found() {
         let all = branches(&[FIRST, SECOND, "c 1000000040 +h3+m3+f1+r3+p-28-g1"]);
         assert_eq!([1, 2, 3].map(|id| all.reused_revision(id)), [None, None, Some(1_000_000_060)]);
+    }
+
+    #[test]
+    fn a_restore_of_the_same_members_replaces_a_branch_whatever_its_token() {
+        const OWN: &str = "a 55 +h1+f1+e1+nx,y,2";
+        const OF_SNAPSHOT: &str = "b 60 +h2+f2+r2+p-28-g0+nx,y,2";
+        let own_of = |fulls: &[&str]| {
+            let all = branches(fulls);
+            Vec::from_iter(all.with_replacements(Vec::from_iter(all.get(1))).iter().map(|branch| branch.id))
+        };
+        assert_eq!(own_of(&[OWN, OF_SNAPSHOT]), [1, 2]);
+        assert_eq!(own_of(&[OWN, "b 60 +h2+f2+r2+p1-28-g0+ny,z,2"]), [1, 2], "a member was exchanged");
+        assert_eq!(own_of(&[OWN, "c 70 +h3+f3+r2+p1-28-g0+nx,y,2", "b 80 +h2+f2+r3+p3-28-g0+nx,y,2"]), [1, 3, 2]);
+
+        assert!(own_of(&[OF_SNAPSHOT]).is_empty(), "a new token begins a new cluster");
+        assert_eq!(own_of(&[OF_SNAPSHOT, OWN]), [1], "it is the earlier one");
+        assert_eq!(own_of(&[OWN, OF_SNAPSHOT, "a 56 +h1+f1+e1+nx,y,2"]), [1], "it is a rehearsal");
+        assert_eq!(own_of(&[OWN, "b 60 +h2+f2+r2+p1-28-g0+nz,1"]), [1], "it has other members");
+        assert_eq!(own_of(&[OWN, "b 60 +h2+f2+e2+nx,y,2"]), [1], "it began empty");
+        assert_eq!(own_of(&[OWN, "d 55 +h9+f9+e2+nx,y,2", "b 60 +h2+f2+r3+p9-28-g0+nx,y,2"]), [1], "it is staging");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The names of a cluster's members in the format of a backup, as `+nNAME,NAME,COUNT`. They serve only people.
+//! The names of a cluster's members in the format of a backup, as `+nNAME,NAME,COUNT`.
 //!
 //! Some targets put the format into a file name. So a full backup has as many names as fit, and its verification
 //! marker, whose name is shorter, repeats them.
@@ -30,6 +30,11 @@ impl MemberNames {
     pub(super) fn of(meta: &ObjectMeta) -> Option<Self> {
         let (names, count) = values(&meta.format, 'n').next()?.rsplit_once(',')?;
         Some(Self { shown: names.split(',').map(sanitized).collect(), count: count.parse().ok()? })
+    }
+
+    /// Returns true if both lists record the same name for some member.
+    pub(super) fn shares_name_with(&self, other: &Self) -> bool {
+        self.shown.iter().any(|name| other.shown.contains(name))
     }
 
     /// Appends to an object's format as many names as fit into a file name. Leaves space for `suffix` behind them.

@@ -131,7 +131,9 @@ impl BackupRunner {
             .retain(|other| other.parent.and_then(|parent| parent.branch).is_none_or(|id| !own_branches.contains(&id)));
         own_bootstrap.own_since_ms = if earlier.is_empty() { 0 } else { bootstrap.began_ms };
         let own_earlier = match bootstrap.beginning {
-            Beginning::Bootstrapped => own_bootstrap.verifiers.own(target, &deps.settings.initial_members, earlier),
+            Beginning::Bootstrapped => {
+                own_bootstrap.verifiers.own(target, &deps.settings.initial_members, branches, earlier)
+            }
             // The target was out of reach at the start. Clients may have raised the revision past the earlier one
             // since.
             Beginning::Restored if deps.settings.has_restore_flag => {

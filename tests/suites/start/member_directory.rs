@@ -11,6 +11,7 @@ use kuorum_tests::member::Member;
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::{Subject, oracle};
+use kuorum_tests::{files, guide};
 
 use crate::cluster::get;
 
@@ -121,13 +122,40 @@ fn sh(data_dir: &Path, wal_dir: Option<&Path>, commands: &str) {
     assert!(shell.status().unwrap().success(), "{commands}");
 }
 
-/// Runs the manual's commands that bring back etcd's files after a takeover.
+/// The manual's commands that bring back etcd's files after a takeover. The first is for the directory `member`, and
+/// the others are for a --wal-dir.
+fn rollback_commands() -> Vec<String> {
+    let manual = include_str!("../../../node/docs/returning-to-etcd.md");
+    let steps = guide::blocks(guide::section(manual, "### With the data as of the takeover"));
+    steps.into_iter().map(|step| step.command).collect()
+}
+
 pub(crate) fn go_back_to_etcd(data_dir: &Path, wal_dir: Option<&Path>) {
-    sh(data_dir, wal_dir, "mv -T member member.kuorum && mv -T member.kuorum/before-takeover member");
-    if wal_dir.is_some() {
-        let commands =
-            r#"mkdir member.kuorum/wal; mv "$WAL"/*.wal member.kuorum/wal; mv "$WAL"/before-takeover/*.wal "$WAL""#;
-        sh(data_dir, wal_dir, commands);
+    let commands = rollback_commands();
+    let needed = if wal_dir.is_some() { &commands[..] } else { &commands[..1] };
+    for command in needed {
+        sh(data_dir, wal_dir, command);
+    }
+}
+
+#[test]
+fn the_rollback_changes_nothing_if_it_is_repeated_or_etcds_files_are_gone() {
+    for is_repeated in [true, false] {
+        let home = tempfile::tempdir().unwrap();
+        let wal_dir = home.path().join("wal");
+        let run = |commands: &str| sh(home.path(), Some(&wal_dir), commands);
+        run("mkdir member wal; echo Kuorum | tee member/data >wal/0.wal");
+        if is_repeated {
+            run("mkdir member/before-takeover wal/before-takeover");
+            run("echo etcd | tee member/before-takeover/data >wal/before-takeover/0.wal");
+            go_back_to_etcd(home.path(), Some(&wal_dir));
+        }
+
+        let before = files::contents(home.path());
+        for command in rollback_commands() {
+            run(&format!("! {{ {command}; }}"));
+        }
+        assert_eq!(files::contents(home.path()), before);
     }
 }
 

@@ -133,7 +133,7 @@ impl Branches {
         own
     }
 
-    /// Returns true if a restored branch is not among `own`, but began on the same members after one of those had ended.
+    /// Returns true if a restored branch is not among `own`, but began on the same members after one of those ended.
     fn is_replacement(&self, restored: &Branch, own: &[&Branch]) -> bool {
         let is_own = |id: u64| own.iter().any(|branch| branch.id == id);
         if is_own(restored.id) {

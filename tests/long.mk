@@ -155,7 +155,7 @@ latency-test: JOBS = 1
 latency-test: ## check the latency of bystanders, on an idle machine
 	$(call run_tests,$(SUITE_PROFILE),latency,KUORUM_BIN=$(KUORUM_BIN) KUORUM_LATENCY_PERCENT=$(LATENCY_PERCENT))
 
-# Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: 45 minutes on
+# Measures one binary beside the newest etcd 3.7, and writes the tables of node/docs/performance.md and README.md: 35 minutes on
 # an idle machine. The pages describe the binary of `cargo install`, which this builds unless FIGURES_BIN names one.
 FIGURES_BIN ?=
 INSTALLED := $(TARGET)/installed

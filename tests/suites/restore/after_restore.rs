@@ -11,7 +11,7 @@ use kuorum_tests::{eventually, files};
 use serde_json::Value;
 
 use crate::backup::retention::{backups, files as names_in, take_full};
-use crate::plugin::{FAR_DEADLINE, POLL, inspected, load_script, prepared, put, script, slot, stands};
+use crate::plugin::{FAR_DEADLINE, POLL, load_script, prepared, put, script, slot, stands};
 use crate::restore::plugins_and_quota::{restore, restore_with_etcdutl};
 
 /// Makes a member speak and write what the release before feature level 12 does.
@@ -176,7 +176,7 @@ async fn a_restored_schedule_stays_on_and_deletes_only_the_backups_of_the_new_cl
 
     let flags = [&backup_to, &restore_from(target.path()), "--notify-clients"];
     let child = Cluster::started(&Subject::kuorum(), 1, &flags).await;
-    assert_eq!(slot(&inspected(&child, 0, "own"), "current"), stands(1, "enforce"));
+    assert_eq!(slot(&prepared(&child, 0, "own", "current", 1).await, "current"), stands(1, "enforce"));
     let older = take_full(&child, 0).await;
     let newer = take_full(&child, 0).await;
 

@@ -17,6 +17,9 @@ use crate::subject::{Subject, isolated};
 
 /// How many unread lines of a `tail` may wait.
 const LINES_MAX: usize = 10_000;
+/// Replaces the default of 20 seconds, which a busy machine may outlast. The same timeout ends a stream whose member
+/// does not answer a ping.
+const LONG_TIMEOUT: &str = "--timeout=15m";
 
 /// The output of a command, and its exit code.
 #[derive(Debug)]
@@ -124,7 +127,7 @@ pub fn ask(member: &Member, words: &[&str]) -> Printed {
     if words.iter().any(|word| word.starts_with("--timeout")) {
         return printed_by(&mut command);
     }
-    printed_through(command.arg("--timeout=15m"), output_unless_hung)
+    printed_through(command.arg(LONG_TIMEOUT), output_unless_hung)
 }
 
 /// A running `kuorum plugin tail` and its output. It ends when dropped.
@@ -137,7 +140,7 @@ impl Tail {
     pub fn of(member: &Member, plugin: &str) -> Tail {
         let endpoint = member.endpoint();
         let mut child = isolated(Subject::kuorum().binary)
-            .args(["plugin", "tail", plugin, "--output", "json", "--endpoints", &endpoint])
+            .args(["plugin", "tail", plugin, LONG_TIMEOUT, "--output", "json", "--endpoints", &endpoint])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -173,7 +176,7 @@ impl Recorder {
     pub fn of(members: &[Member], file: &Path, words: &[&str]) -> Recorder {
         let endpoints: Vec<String> = members.iter().map(Member::endpoint).collect();
         let mut child = isolated(Subject::kuorum().binary)
-            .args(["plugin", "record", "--output", "json", "--endpoints", &endpoints.join(",")])
+            .args(["plugin", "record", LONG_TIMEOUT, "--output", "json", "--endpoints", &endpoints.join(",")])
             .arg("--out")
             .arg(file)
             .args(words)

@@ -117,7 +117,9 @@ impl ShortenedClock {
         let mut compiler = Command::new("cc");
         compiler.args(constants).args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl");
         assert!(compiler.status().unwrap().success());
-        member.wrapper = vec!["env".into(), format!("LD_PRELOAD={}", library.display()).into()];
+        // A jump between a keepalive ping and its answer would close the client's connection.
+        let no_pings = "ETCD_GRPC_KEEPALIVE_INTERVAL=0s";
+        member.wrapper = vec!["env".into(), format!("LD_PRELOAD={}", library.display()).into(), no_pings.into()];
         Self { ahead: File::create(ahead).unwrap(), started: Stopwatch::start() }
     }
 

@@ -478,6 +478,14 @@ groups:
         annotations:
           summary: "A certificate of {{ $labels.instance }} has expired or is not valid yet, and new connections fail"
           runbook_url: node/docs/troubleshooting.md#certificate-expired
+      - alert: KuorumCertificateRefused
+        expr: kuorum_problem{code="certificate-refused"} > 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The peer certificate of {{ $labels.instance }} is no longer accepted, and a restart would cut the member off"
+          runbook_url: node/docs/troubleshooting.md#certificate-refused
       - alert: KuorumReloadFailed
         expr: kuorum_problem{code="reload-failed"} > 1
         for: 5m

@@ -128,7 +128,7 @@ static MESSAGES: &[(&str, &[Field])] = &[
     ("kuorum.v1.CallCounts", &[Field(1, 1, false, None), Field(2, 1, false, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 1, false, None)]),
     ("kuorum.v1.CallerName", &[Field(1, 4, false, None), Field(2, 4, false, None), Field(3, 4, false, None)]),
     ("kuorum.v1.CatalogChain", &[Field(1, 4, false, None), Field(2, 4, false, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 2, false, None), Field(6, 1, false, None)]),
-    ("kuorum.v1.CertificateStatus", &[Field(1, 4, false, None), Field(2, 4, false, None), Field(3, 4, false, None), Field(4, 1, false, None), Field(5, 1, false, None)]),
+    ("kuorum.v1.CertificateStatus", &[Field(1, 4, false, None), Field(2, 4, false, None), Field(3, 4, false, None), Field(4, 1, false, None), Field(5, 1, false, None), Field(6, 4, false, None)]),
     ("kuorum.v1.Child", &[Field(1, 4, false, None), Field(2, 1, false, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 1, false, None), Field(6, 1, false, None)]),
     ("kuorum.v1.ChildrenRequest", &[Field(1, 4, false, None), Field(2, 4, false, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 1, false, None)]),
     ("kuorum.v1.ChildrenResponse", &[Field(1, 4, true, Some(130)), Field(2, 4, false, None), Field(3, 1, false, None), Field(4, 1, false, None), Field(5, 1, false, None)]),

@@ -5592,6 +5592,9 @@ pub struct CertificateStatus {
     /// The first valid second. Absent from older builds.
     #[prost(int64, optional, tag = "5")]
     pub not_before_s: ::core::option::Option<i64>,
+    /// Why the member's own peer CA file, CRL or allowed names refuse this peer certificate, since a reload. Otherwise empty.
+    #[prost(string, tag = "6")]
+    pub refusal: ::prost::alloc::string::String,
 }
 impl ::prost::Name for CertificateStatus {
     const NAME: &'static str = "CertificateStatus";

@@ -34,7 +34,8 @@ use crate::storage::{corrupt_members, value_repair};
 
 /// The drills of `make test-all`. The variable KUORUM_DRILLS names others, or `all`.
 const QUICK: &str = "quorum,hung-disks,history,watcher,connections,backups,backup-ahead,forced-behind,shared-target,\
-    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload,missing,three-faults";
+    mass-deletion,stale-watchers,restored-plugins,plaintext,closed-port,unreadable,reload,ca-rotation,missing,\
+    three-faults";
 
 #[test]
 #[ignore = "needs etcd"]
@@ -75,6 +76,7 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("damage", corrupt_value().boxed_local()),
         ("certificates", expiry().boxed_local()),
         ("reload", failed_reload().boxed_local()),
+        ("ca-rotation", missed_peer_certificate().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
         ("unreadable", unreadable_backup().boxed_local()),
@@ -530,6 +532,29 @@ async fn failed_reload() {
         fs::write(file, content).unwrap();
         site.recovers().await;
     }
+}
+
+async fn missed_peer_certificate() {
+    let home = tempfile::tempdir().unwrap();
+    let [old, new] = ["old", "new"].map(|name| Authority::new(home.path(), name));
+    let peer = old.sign("peer", Holder::Member);
+    let peer_cas = home.path().join("peer-cas.pem");
+    certificates::replace(&peer_cas, &[&old.file, &new.file]);
+    let mut cluster = Cluster::secured(&Subject::kuorum(), 1, &Secured::by(&old));
+    for (flag, file) in [("cert", &peer.certificate), ("key", &peer.key), ("trusted-ca", &peer_cas)] {
+        cluster.members[0].flags.push(format!("--peer-{flag}-file={}", file.display()));
+    }
+    let mut site = Site::of(cluster).start().await;
+
+    certificates::replace(&peer_cas, &[&new.file]);
+    let problem = site.sees(&["certificate-refused"]).await;
+    says(&problem["text"], "no trusted CA has signed");
+    says(&problem["advice"], peer.certificate.to_str().unwrap());
+
+    let renewed = new.sign("renewed", Holder::Member);
+    certificates::replace(&peer.certificate, &[&renewed.certificate]);
+    certificates::replace(&peer.key, &[&renewed.key]);
+    site.recovers().await;
 }
 
 async fn forgotten_etcd() {

@@ -45,8 +45,8 @@ impl fmt::Display for CertificateRole<'_> {
     }
 }
 
-/// Returns a problem for each certificate that is not valid now or expires soon. A certificate with several roles gets
-/// only one.
+/// Returns a problem for each certificate that is refused, is not valid now or expires soon. A certificate with several
+/// roles gets only one for its dates.
 pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (position, certificate) in certificates.iter().enumerate() {
@@ -55,8 +55,21 @@ pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Probl
             let roles = roles_text(certificate, certificates);
             problems.extend(check_validity(certificate, &roles, now_ms));
         }
+        if !certificate.refusal.is_empty() {
+            problems.push(describe_refusal(certificate));
+        }
     }
     problems
+}
+
+/// Returns the problem of a peer certificate that the member's own files have stopped accepting.
+fn describe_refusal(certificate: &CertificateStatus) -> Problem {
+    let CertificateStatus { role, subject, refusal, file, .. } = certificate;
+    let fact = format!("{role} ({subject}) is refused by its own peer files: {refusal}");
+    let text = format!("its {fact}; open connections still work, but new ones fail");
+    let advice = format!("before any member restarts, replace {file}, or undo the change of the peer CA file or CRL");
+    let found = problem(Critical, ProblemCode::CertificateRefused, text, &advice);
+    found.summary("a peer certificate is refused, and new connections fail", &[&format!("the {fact}")], advice)
 }
 
 fn is_same_certificate(one: &CertificateStatus, other: &CertificateStatus) -> bool {
@@ -158,6 +171,7 @@ mod tests {
             subject: "CN=a".into(),
             not_after_s,
             not_before_s: lifetime_s.map(|lifetime_s| not_after_s - lifetime_s),
+            refusal: String::new(),
         }
     }
 
@@ -189,6 +203,17 @@ mod tests {
             },
         );
         assert_eq!(severities, [Some(Critical), None, None]);
+    }
+
+    #[test]
+    fn a_refusal_is_reported_even_if_the_client_port_has_the_same_certificate() {
+        let [of_clients, mut of_peers] = ["client port's certificate", "peer port's certificate"]
+            .map(|role| certificate(role, "a.pem", None, 100 * DAY_S));
+        of_peers.refusal = "no trusted CA has signed its certificate".into();
+
+        let [found] = &check(&[of_clients, of_peers])[..] else { panic!("there must be one problem") };
+        assert_eq!((found.code.as_str(), found.severity()), ("certificate-refused", Critical));
+        assert!(found.text.contains("no trusted CA") && found.advice.contains("replace a.pem"), "{found:?}");
     }
 
     #[test]

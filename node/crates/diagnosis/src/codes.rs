@@ -53,6 +53,7 @@ problem_codes! {
     EarlierHistory = "earlier-history", Critical;
     DiskFull = "disk-full", Critical;
     CertificateExpired = "certificate-expired", Critical;
+    CertificateRefused = "certificate-refused", Critical;
     Plugin = "plugin", Critical;
     MemberUnreachable = "member-unreachable", Warning;
     PeerBlocked = "peer-blocked", Warning;

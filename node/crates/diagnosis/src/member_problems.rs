@@ -87,10 +87,14 @@ fn explain_missing_report(
     }
 
     let text = "runs, but does not answer at its peer URL";
-    let advice = format!("check the network to {peer_urls}, and the member's log");
+    let mut fix = format!("check the network to {peer_urls}");
+    if member.peer_urls.iter().any(|url| url.starts_with("https://")) {
+        fix += " and the peer certificates";
+    }
+    let advice = format!("{fix}, and the member's log");
     let fact = format!("the process answers clients, but its peers can't reach it at {peer_urls}");
     let found = problem(Warning, ProblemCode::MemberUnreachable, text, advice);
-    Some(found.summary("running, but cut off from the cluster", &[&fact], format!("check the network to {peer_urls}")))
+    Some(found.summary("running, but cut off from the cluster", &[&fact], fix))
 }
 
 /// Returns the problem of a member that gives no answer at all.

@@ -114,6 +114,9 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
         Code::CertificateExpired => {
             ("has a certificate that is not valid now", "no longer reports an invalid certificate")
         }
+        Code::CertificateRefused => {
+            ("has a peer certificate that its own files refuse", "no longer reports a refused peer certificate")
+        }
         Code::Plugin => ("has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
         Code::MemberUnreachable => ("is unreachable, or does not reach a peer", "is no longer reported as unreachable"),
         Code::PeerBlocked => ("accepts no connection from a peer", "is no longer reported as blocked for a peer"),

@@ -456,13 +456,16 @@ fn reload_failures(node: &Node) -> Vec<String> {
 pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {
     let mut all = Vec::new();
     for (port, credentials) in [("client port", &node.own.tls.clients), ("peer port", &node.own.tls.peers)] {
-        all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {
-            role: CertificateRole { port, usage: role }.to_string(),
-            file: file.map(|file| file.display().to_string()).unwrap_or_default(),
-            not_before_s: Some(certificate.not_before_s()),
-            not_after_s: certificate.not_after_s(),
-            subject: certificate.subject.text,
-        }));
+        for used in credentials.in_use() {
+            all.push(CertificateStatus {
+                role: CertificateRole { port, usage: used.role }.to_string(),
+                file: used.file.map(|file| file.display().to_string()).unwrap_or_default(),
+                not_before_s: Some(used.certificate.not_before_s()),
+                not_after_s: used.certificate.not_after_s(),
+                subject: used.certificate.subject.text,
+                refusal: used.refusal.unwrap_or_default(),
+            });
+        }
     }
     all
 }

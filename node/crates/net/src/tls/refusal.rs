@@ -45,6 +45,11 @@ impl TlsRefusal {
         Self::untrusted(message)
     }
 
+    /// Returns true if a certificate of the chain has expired, or is not valid yet.
+    pub(super) fn is_about_validity_period(&self) -> bool {
+        self.alert == Alert::Expired
+    }
+
     /// An error for which rustls sends the right alert. It cannot carry the message.
     pub(super) fn as_alert(&self) -> Error {
         Error::InvalidCertificate(match self.alert {

@@ -28,6 +28,7 @@ pub(super) fn start(
         known_directories: handles.links.membership.history().directories.iter().map(|known| known.random).collect(),
         has_restore_flag: config.restore.is_some(),
         initial_members: InitialMembers::of(&config.cluster),
+        may_bootstrap: !config.cluster.joins_existing,
         wal_end: handles.wal_end,
     };
     let parts = BackupParts {

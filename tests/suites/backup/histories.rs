@@ -163,6 +163,40 @@ async fn an_empty_cluster_names_the_backups_since_a_restore_whose_token_was_remo
     assert_eq!(target.value(&["--cluster", history]).await, "since");
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_restart_with_another_token_takes_one_full_backup_by_which_an_empty_member_finds_all() {
+    let target = Target::new();
+    let mut member = target.member().await;
+    let usual_flags = member.flags.clone();
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    std::fs::remove_dir_all(&target.dir).unwrap();
+    std::fs::create_dir(&target.dir).unwrap();
+    member.flags.push("--initial-cluster-token=second".into());
+    member.restart().await;
+    live(&member, "second", 2).await;
+    let full_backups = |member: &Member| {
+        list(member)["backups"].as_array().unwrap().iter().filter(|backup| backup["kind"] == "full").count()
+    };
+    let before = full_backups(&member);
+
+    member.stop();
+    member.flags = usual_flags;
+    member.restart().await;
+    eventually!(every = POLL, full_backups(&member) > before, "{}", member.log_tail());
+    member.stop();
+    member.restart().await;
+    let newest = live(&member, "usual", 2).await;
+    assert_eq!(full_backups(&member), before + 1);
+
+    member.kill();
+    std::fs::remove_dir_all(member.data_dir()).unwrap();
+    member.flags.push("--auto-join".into());
+    member.start();
+    member.wait_for_log(&format!(" has revision {newest} from "));
+}
+
 /// Has a member with `--auto-join` lose its volume. It must wait, and name the place of its backups.
 async fn check_waits_beside_its_backups(member: &mut Member, place: &str) {
     put(member, "real").await;

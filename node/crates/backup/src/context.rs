@@ -36,6 +36,8 @@ pub struct BackupSettings {
     pub has_restore_flag: bool,
     /// The initial members that this member's flags name.
     pub initial_members: InitialMembers,
+    /// True if these flags would bootstrap a new cluster, should the data directory be lost.
+    pub may_bootstrap: bool,
     /// The last index of the Raft log when the data directory was opened.
     pub wal_end: Index,
 }

@@ -68,6 +68,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) tail: TailFacts,
     /// True if a restore would take another cluster or another target for this one's successor.
     pub(crate) is_overshadowed: bool,
+    /// True if no full backup records this member's bootstrap flags, by which an empty member looks for its backups.
+    pub(crate) has_unrecorded_flags: bool,
     /// True if this member took the newest backup, and so should take the next one.
     pub(crate) owns_newest: bool,
     /// True if increments of the previous chain have overtaken this member's full backup while it was written.
@@ -226,6 +228,10 @@ impl Situation<'_> {
         // The other members have released the entries that the new chain needs next.
         if can_continue_chain && self.trails_old_chain && self.owns_newest {
             return Some(Due { kind: Kind::Increment, urgency: Urgency::Now });
+        }
+
+        if (can_continue_chain || has_gap) && self.has_unrecorded_flags {
+            return Some(Due { kind: Kind::Full, urgency: Urgency::Soon });
         }
         None
     }
@@ -402,6 +408,7 @@ mod tests {
             is_uncheckable: false,
             tail: TailFacts { interval_ms: Some(5_000), ..TailFacts::default() },
             is_overshadowed: false,
+            has_unrecorded_flags: false,
             owns_newest: false,
             trails_old_chain: false,
             peer_work: PeerWork::default(),
@@ -428,6 +435,17 @@ mod tests {
         assert_eq!(Situation { owns_newest: true, ..situation(Some(&newest)) }.wait_ms(due), Some(0));
         let bootstrap = Situation { has_history_id: false, ..situation(None) };
         assert_eq!(bootstrap.wait_ms(bootstrap.due(&BackupAction::Nothing).unwrap()), Some(HISTORY_ID_WAIT_MS));
+    }
+
+    #[test]
+    fn unrecorded_flags_call_for_a_full_backup_unless_the_member_has_outdated_keys() {
+        let newest = backup();
+        let due = |chain_end| {
+            Situation { has_unrecorded_flags: true, chain_end, ..situation(Some(&newest)) }.due(&BackupAction::Nothing)
+        };
+        let full = Some(Due { kind: FULL, urgency: Urgency::Soon });
+        let chain_ends = [None, Some(ChainEnd::Gap), Some(ChainEnd::OtherKeys { are_new: false })];
+        assert_eq!(chain_ends.map(due), [full, full, None]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use kuorum_snapshot::parent::Parent;
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use super::BackupRunner;
-use crate::context::Context;
+use crate::context::{BackupSettings, Context};
 use crate::history::listing::complete_backups;
 use crate::history::origin::{Beginning, Bootstrap};
 use crate::history::record::{self, Founding};
@@ -33,10 +33,42 @@ pub(super) struct OwnBootstrap {
     /// True if a restore would mistake another cluster or another target for the successor of this one. The next backup
     /// ends that.
     pub(super) is_overshadowed: bool,
+    pub(super) flags: FlagsInBackups,
     /// The Unix time at which another cluster last wrote to the target, if a restore can't choose between the two.
     shared_until_ms: Option<u64>,
     has_reported_reuse: bool,
     verifiers: Verifiers,
+}
+
+/// Whether this member's flags would lead it to the cluster's backups, after the loss of all data directories.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(super) enum FlagsInBackups {
+    /// No backup records any flags yet.
+    #[default]
+    Unknown,
+    /// The backups record only other flags, such as the token of a restore. A full backup records the present ones.
+    Missing,
+    /// This is final until the next start. Otherwise, members with different flags could take full backups in turn,
+    /// each time the retention has deleted the other's.
+    Recorded,
+}
+
+impl FlagsInBackups {
+    /// Returns the state after a listing. `own` is this cluster's branch in it.
+    fn after_listing(self, settings: &BackupSettings, own: Option<&Branch>) -> Self {
+        if self == Self::Recorded || !settings.may_bootstrap {
+            return self;
+        }
+        let Some(own) = own.filter(|own| !own.initial_members.is_empty()) else { return Self::Unknown };
+
+        // Flags without any usable member are recorded too, but never name a branch.
+        let flags = &settings.initial_members;
+        if flags.are_named_by(own) || own.initial_members.contains(&flags.first()) {
+            Self::Recorded
+        } else {
+            Self::Missing
+        }
+    }
 }
 
 impl OwnBootstrap {
@@ -118,6 +150,7 @@ impl BackupRunner {
             supersedes_ms: own.and_then(|own| own.supersedes_ms),
         };
         own_bootstrap.bootstrap = Some(bootstrap);
+        own_bootstrap.flags = own_bootstrap.flags.after_listing(&deps.settings, own);
 
         // If another cluster writes to the same target, a restore must name this one.
         own_bootstrap.is_overshadowed = branches.is_overshadowed(listing.branch, deps.unix_ms());

@@ -7,6 +7,7 @@ use kuorum_state::policy::backup::{BackupAction, BackupPlan, newest_full, tip};
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use super::bootstrap::FlagsInBackups;
 use super::status::OVERDUE_MS;
 use crate::catalog::Rule;
 use crate::decision::upload::{ChainEnd, Due, Kind, Scheduler, Situation};
@@ -240,6 +241,7 @@ impl BackupRunner {
             is_uncheckable: self.verifier.failure.is_some_and(|failure| failure.calls_for_full(ages.full_ms)),
             tail: self.tailing.facts(deps),
             is_overshadowed: self.own_bootstrap.is_overshadowed,
+            has_unrecorded_flags: self.own_bootstrap.flags == FlagsInBackups::Missing,
             owns_newest: self.owns_newest(),
             member: deps.settings.member_id,
             trails_old_chain: self.trails_old_chain(),

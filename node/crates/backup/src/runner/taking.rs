@@ -10,6 +10,7 @@ use kuorum_store::mvcc::revision::Revision;
 use kuorum_wal::Index;
 
 use super::BackupRunner;
+use super::bootstrap::FlagsInBackups;
 use crate::TakenBackup;
 use crate::context::Context;
 use crate::decision::upload::Kind;
@@ -104,7 +105,9 @@ impl BackupRunner {
                 self.interim.full_after = Some(self.deps.env.raft().applied);
                 let full = self.take_full(target);
                 self.interim.full_after = None;
-                full?
+                let full = full?;
+                self.own_bootstrap.flags = FlagsInBackups::Recorded;
+                full
             }
         };
 

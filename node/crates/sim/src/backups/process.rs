@@ -90,6 +90,7 @@ impl World {
             known_directories: member.known_directories.clone(),
             has_restore_flag: false,
             initial_members: state.initial_members().into(),
+            may_bootstrap: true,
             wal_end: Index::new(member.applied),
         };
         let forced_at = ForcePoint { index: member.applied, bumped: None, directories: vec![member.data_dir] };

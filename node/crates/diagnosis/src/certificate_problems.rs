@@ -65,11 +65,16 @@ pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Probl
 /// Returns the problem of a peer certificate that the member's own files have stopped accepting.
 fn describe_refusal(certificate: &CertificateStatus) -> Problem {
     let CertificateStatus { role, subject, refusal, file, .. } = certificate;
-    let fact = format!("{role} ({subject}) is refused by its own peer files: {refusal}");
-    let text = format!("its {fact}; open connections still work, but new ones fail");
-    let advice = format!("before any member restarts, replace {file}, or undo the change of the peer CA file or CRL");
+    let text = format!(
+        "its {role} ({subject}) is refused by its own peer files: {refusal}; open connections still work, but new ones \
+         fail"
+    );
+    let advice = format!(
+        "restart no member yet; compare this member's peer CA file with the others', and add a missing CA to it; if \
+         the CA file is right, replace {file}"
+    );
     let found = problem(Critical, ProblemCode::CertificateRefused, text, &advice);
-    found.summary("a peer certificate is refused, and new connections fail", &[&format!("the {fact}")], advice)
+    found.summary("a member no longer accepts its own peer certificate", &[refusal], advice)
 }
 
 fn is_same_certificate(one: &CertificateStatus, other: &CertificateStatus) -> bool {

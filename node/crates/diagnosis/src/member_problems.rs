@@ -12,7 +12,7 @@ use kuorum_proto::kuorum::v1::{ClientConnections, ClusterStatusResponse, MemberR
 use crate::codes::{ProblemCode, problem};
 use crate::disk_problems::WAL_WAIT_MS_MAX;
 use crate::quorum::any_member_serves_reads;
-use crate::remedies::{Remedies, check_disk_advice};
+use crate::remedies::{Remedies, and_peer_certificates, check_disk_advice};
 use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent};
 use crate::state_json::{state_of, states_of};
 use crate::{
@@ -87,11 +87,8 @@ fn explain_missing_report(
     }
 
     let text = "runs, but does not answer at its peer URL";
-    let mut fix = format!("check the network to {peer_urls}");
-    if member.peer_urls.iter().any(|url| url.starts_with("https://")) {
-        fix += " and the peer certificates";
-    }
-    let advice = format!("{fix}, and the member's log");
+    let fix = format!("check the network to {peer_urls}{}", and_peer_certificates(remedies.status));
+    let advice = format!("check the network to {peer_urls}, and the member's log");
     let fact = format!("the process answers clients, but its peers can't reach it at {peer_urls}");
     let found = problem(Warning, ProblemCode::MemberUnreachable, text, advice);
     Some(found.summary("running, but cut off from the cluster", &[&fact], fix))
@@ -209,12 +206,13 @@ fn find_stall(status: &ClusterStatusResponse, member: &MemberStatus, report: &Me
     let reports = status.members.iter().filter_map(|other| other.report.as_ref());
     let receives_snapshot = reports.flat_map(|other| &other.copies).any(|copy| copy.receiver == member.id);
     let (fix, further_advice) = if is_wal_stuck {
-        ("the member can't write its WAL; repair its disk, or free space on it", String::new())
+        ("the member can't write its WAL; repair its disk, or free space on it".to_owned(), String::new())
     } else if receives_snapshot {
         let if_restarting = "; if the transfer keeps restarting, see the leader's log";
-        ("wait until the member has received the leader's snapshot", if_restarting.to_owned())
+        ("wait until the member has received the leader's snapshot".to_owned(), if_restarting.to_owned())
     } else {
-        ("check its network to the leader", format!(", and {}", check_disk_advice(member)))
+        let fix = format!("check its network to the leader{}", and_peer_certificates(status));
+        (fix, format!(", and {}", check_disk_advice(member)))
     };
 
     let text = if report.leader == 0 { "knows no leader" } else { "serves no linearizable read within a second" };
@@ -231,7 +229,7 @@ fn find_unreached_peers(status: &ClusterStatusResponse, report: &MemberReport) -
         let had_time_to_connect = peer_report.uptime_ms.min(report.uptime_ms) >= CONNECT_MS_MAX;
         if had_time_to_connect && !is_new_pod(peer) && report.unconnected.contains(&peer.id) {
             let text = format!("does not reach {0}, although {0} is running", peer.name);
-            let advice = format!("check its network to {}", peer.peer_urls.join(","));
+            let advice = format!("check its network to {}{}", peer.peer_urls.join(","), and_peer_certificates(status));
             let fact = format!("no connection to {}, which is running", peer.name);
             let found = problem(Warning, ProblemCode::MemberUnreachable, text, &advice);
             problems.push(found.summary("the network between members is broken", &[&fact], advice));

@@ -15,7 +15,7 @@ use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus, Problem};
 use crate::codes::{ProblemCode, on_member, problem};
 use crate::disk_problems::WAL_WAIT_MS_MAX;
 use crate::quorum::{any_member_serves_reads, has_quorum, voters};
-use crate::remedies::Remedies;
+use crate::remedies::{Remedies, and_peer_certificates};
 use crate::state_json::{state_of, states_of};
 use crate::{
     alarm_problems, backup_lag, backup_problems, desired_members, leader_priority, member_problems, quorum_loss,
@@ -86,7 +86,8 @@ fn find_write_outage(remedies: &Remedies<'_>) -> Option<Problem> {
 
     let advice =
         "an election takes seconds; if this lasts, check the network between the members, and their disks and CPUs";
-    let fix = "wait for the election; if this lasts, check the network between the members";
+    let certificates = and_peer_certificates(status);
+    let fix = format!("wait for the election; if this lasts, check the network between the members{certificates}");
     if !status.members.iter().any(|member| member.is_leader) {
         let found = problem(Critical, ProblemCode::NoLeader, "the cluster has no leader: requests fail", advice);
         let fact = "a majority of the voters answers, but has not elected one";
@@ -316,6 +317,24 @@ mod tests {
             })
         };
         assert_eq!([quarantined(&[]), quarantined(&[String::new()])], ["Warning plugin n2", "Critical plugin n2"]);
+    }
+
+    #[test]
+    fn with_peer_tls_the_advice_to_check_the_network_names_the_certificates_too() {
+        for (url, is_named) in [("https://a:2380", true), ("http://a:2380", false)] {
+            let mut fixes = Vec::new();
+            check(|status| {
+                status.members[0].peer_urls = vec![url.to_owned()];
+                status.members[0].report.as_mut().unwrap().uptime_ms = CONNECT_MS_MAX;
+                let report = second(status);
+                report.uptime_ms = CONNECT_MS_MAX;
+                report.unconnected = vec![1];
+                report.serves_reads = false;
+                fixes.extend(find(status, "", &[]).into_iter().map(|problem| problem.fix));
+            });
+            assert_eq!(fixes.len(), 2, "{fixes:?}");
+            assert!(fixes.iter().all(|fix| fix.contains("peer certificate") == is_named), "{fixes:?}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use kuorum_member::member_state::{MemberState, Phase};
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus};
 
 use crate::quorum::voters;
+use crate::remedies::and_peer_certificates;
 use crate::states::first_sentence;
 use crate::{pods, standby};
 
@@ -88,7 +89,10 @@ pub(crate) fn fix(status: &ClusterStatusResponse, advice: &Advice, states: &[Mem
     let silent = voter_names(status, is_silent);
     match advice {
         Advice::HasQuorum(name) => format!("check the network to {name}, and change no member"),
-        Advice::Wait(_) => "wait for the election; if this lasts, check the network between the peer URLs".to_owned(),
+        Advice::Wait(_) => {
+            let certificates = and_peer_certificates(status);
+            format!("wait for the election; if this lasts, check the network between the peer URLs{certificates}")
+        }
         Advice::Moved(_) => "if you can, start the members at their listed addresses again".to_owned(),
         Advice::ChooseHistory(_) => {
             "keep all data directories, and follow \"Recover from two histories\" in the manual".to_owned()

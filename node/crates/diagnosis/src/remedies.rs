@@ -108,6 +108,13 @@ impl Remedies<'_> {
     }
 }
 
+/// Returns the words that extend the advice to check the network between members. A refused certificate looks like a
+/// broken network. Returns an empty text if no peer URL uses TLS.
+pub(crate) fn and_peer_certificates(status: &ClusterStatusResponse) -> &'static str {
+    let mut urls = status.members.iter().flat_map(|member| &member.peer_urls);
+    if urls.any(|url| url.starts_with("https://")) { ", and the logs for a refused peer certificate" } else { "" }
+}
+
 /// Advises to measure the disk that holds a member's WAL, with the command if the member has reported the directory.
 pub(crate) fn check_disk_advice(member: &MemberStatus) -> String {
     let Some(dir) = flag_value(member, "--wal-dir=").or_else(|| flag_value(member, "--data-dir=")) else {

@@ -132,6 +132,23 @@ async fn an_empty_cluster_beside_its_own_backups_is_reported_and_never_restored_
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_empty_cluster_names_the_backups_since_a_restore_whose_token_was_removed() {
+    check_finds_backups_without_token(EarlierBackups::Kept).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_empty_cluster_names_the_backups_since_a_restore_into_an_empty_target() {
+    check_finds_backups_without_token(EarlierBackups::Lost).await;
+}
+
+#[derive(PartialEq)]
+enum EarlierBackups {
+    Kept,
+    Lost,
+}
+
+/// Restores a member with a new token. It then loses its volume, and starts with its usual flags.
+async fn check_finds_backups_without_token(earlier: EarlierBackups) {
     let target = Target::new();
     let mut member = target.member().await;
     let usual_flags = member.flags.clone();
@@ -141,6 +158,10 @@ async fn an_empty_cluster_names_the_backups_since_a_restore_whose_token_was_remo
 
     member.kill();
     std::fs::remove_dir_all(member.data_dir()).unwrap();
+    if earlier == EarlierBackups::Lost {
+        std::fs::remove_dir_all(&target.dir).unwrap();
+        std::fs::create_dir(&target.dir).unwrap();
+    }
     member.flags.extend([format!("--restore-from={}", snapshot.display()), "--initial-cluster-token=second".into()]);
     member.restart().await;
     let newest = live(&member, "since", 2).await;

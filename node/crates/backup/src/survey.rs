@@ -16,6 +16,7 @@ use kuorum_snapshot::{SourceEnd, bump};
 use kuorum_state::cluster::{ClusterId, MemberId};
 
 use crate::directory::DirectoryTarget;
+use crate::history::names::MemberNames;
 use crate::history::{Branch, Branches};
 use crate::stream::DownloadReader;
 use crate::target::{ListedObject, Target, TargetError};
@@ -25,9 +26,15 @@ const MARKERS_MAX: usize = 64;
 /// The most of a marker that is read. It has about a hundred bytes.
 const MARKER_BYTES_MAX: u64 = 4 << 10;
 
-/// The members with which a member's flags would bootstrap a cluster, ordered by name.
+/// The members with which a member's flags would bootstrap a cluster.
 #[derive(Clone, Debug)]
-pub struct InitialMembers(Vec<MemberId>);
+pub struct InitialMembers {
+    /// Ordered by name.
+    ids: Vec<MemberId>,
+    /// Their names, if the flags have the default token. A restore's token may then have been removed, whereas a new
+    /// token asks for a new cluster.
+    names_without_token: Option<MemberNames>,
+}
 
 /// The end of a branch of this cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -194,7 +201,7 @@ fn restored_branch_past<'a>(
 
 impl From<Vec<MemberId>> for InitialMembers {
     fn from(ids: Vec<MemberId>) -> Self {
-        Self(ids)
+        Self { ids, names_without_token: None }
     }
 }
 
@@ -206,18 +213,21 @@ impl InitialMembers {
             let texts: Vec<String> = peer_urls.iter().map(|url| url.text().to_owned()).collect();
             ids.push(MemberId::at_bootstrap(&texts, &flags.token));
         }
-        Self(ids)
+
+        let names: Vec<String> = flags.initial.keys().cloned().collect();
+        let names_without_token = flags.has_default_token().then(|| MemberNames::new(&names));
+        Self { ids, names_without_token }
     }
 
     /// Returns the id of the cluster that these members would bootstrap.
     pub(crate) fn cluster(&self) -> ClusterId {
-        ClusterId::of(&self.0)
+        ClusterId::of(&self.ids)
     }
 
     /// Returns the lower half of the first member's id, which full backups record. The first member stays when a
     /// StatefulSet is scaled. Returns 0 if there is no member.
     pub(crate) fn first(&self) -> u32 {
-        self.0.first().map_or(0, |id| lower_half(id.0))
+        self.ids.first().map_or(0, |id| lower_half(id.0))
     }
 
     /// Returns true if a branch has the cluster id of these members, or records one of them as an initial member.
@@ -225,7 +235,7 @@ impl InitialMembers {
         if branch.cluster == self.cluster().0 {
             return true;
         }
-        self.0.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
+        self.ids.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
     }
 
     /// Returns the branches that name these members, and those that have replaced them.
@@ -260,13 +270,16 @@ impl Verifiers {
         // Forget the branches that are no longer in the target.
         self.0.retain(|id, _| is_candidate(*id));
 
+        let names = initial_members.names_without_token.as_ref();
+        let restored_first = names.and_then(|names| branches.first_if_restored_on(names)).map(|branch| branch.id);
+
         let mut own = Vec::new();
         for branch in branches.iter() {
-            if initial_members.are_named_by(branch) {
+            if initial_members.are_named_by(branch) || restored_first == Some(branch.id) {
                 own.push(branch);
             } else if is_candidate(branch.id) {
                 let verifier = self.verifier(target, branch);
-                if verifier.is_some_and(|member| initial_members.0.contains(&member)) {
+                if verifier.is_some_and(|member| initial_members.ids.contains(&member)) {
                     own.push(branch);
                 }
             }
@@ -323,7 +336,7 @@ mod tests {
     use crate::restore::tests::{name, object};
 
     fn initial_members() -> InitialMembers {
-        InitialMembers(vec![MemberId(0xf1), MemberId(0xf2)])
+        InitialMembers::from(vec![MemberId(0xf1), MemberId(0xf2)])
     }
 
     /// Surveys a directory with these full backups. A marker of the first one has this text.

@@ -209,6 +209,13 @@ pub struct ClusterConfig {
     pub learners_max: usize,
 }
 
+impl ClusterConfig {
+    /// Returns true if nobody has chosen a token for this cluster.
+    pub fn has_default_token(&self) -> bool {
+        self.token == "etcd-cluster"
+    }
+}
+
 /// Where the server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenConfig {

@@ -31,7 +31,6 @@ use crate::open::DataDir;
 use crate::peers::members::other_members_of_caller;
 use crate::plan::WaitReason;
 
-const DEFAULT_TOKEN: &str = "etcd-cluster";
 /// The calls that wait to be checked. Further ones are dropped, and their callers try again.
 const CALLS_MAX: usize = 8;
 /// The time from a peer's attempt to dial until its call is seen here. It covers a TLS handshake.
@@ -124,7 +123,7 @@ impl LoneBootstrap {
         // `kubeadm upgrade` its flags name only itself too. So only a token of its own sets this cluster apart.
         let is_related = call.cluster == self.identity.cluster_id
             || call.to == self.identity.member_id
-            || config.cluster.token == DEFAULT_TOKEN;
+            || config.cluster.has_default_token();
         if !is_related || !has_been_alone(&self.members, self.identity) {
             return;
         }

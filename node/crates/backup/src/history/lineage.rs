@@ -11,6 +11,7 @@ use kuorum_base::clock::date;
 use kuorum_proto::kuorum::v1::{BackupCluster, BackupParent};
 use kuorum_snapshot::parent::Parent;
 
+use super::names::MemberNames;
 use super::{Branch, Branches};
 
 /// The revisions of a line that one branch has written: those after `after`, up to `through`.
@@ -131,6 +132,14 @@ impl Branches {
             }
         }
         own
+    }
+
+    /// Returns the branch that began first, if it began with a restore onto members with these names.
+    ///
+    /// Such a restore has a new target, so no earlier branch shows that it has replaced the cluster of these members.
+    pub(crate) fn first_if_restored_on(&self, names: &MemberNames) -> Option<&Branch> {
+        let first = self.iter().min_by_key(|branch| branch.began_ms)?;
+        if first.is_restored() && first.names.shares_name_with(names) { Some(first) } else { None }
     }
 
     /// Returns true if a restored branch is not among `own`, but began on the same members after one of those ended.
@@ -297,6 +306,20 @@ mod tests {
         assert_eq!(own_of(&[OWN, "b 60 +h2+f2+r2+p1-28-g0+nz,1"]), [1], "it has other members");
         assert_eq!(own_of(&[OWN, "b 60 +h2+f2+e2+nx,y,2"]), [1], "it began empty");
         assert_eq!(own_of(&[OWN, "d 55 +h9+f9+e2+nx,y,2", "b 60 +h2+f2+r3+p9-28-g0+nx,y,2"]), [1], "it is staging");
+    }
+
+    #[test]
+    fn a_restore_into_a_new_target_is_known_by_its_member_names() {
+        const RESTORED: &str = "b 60 +h2+f2+r2+p-28-g0+nx,y,2";
+        let found = |fulls: &[&str], name: &str| {
+            branches(fulls).first_if_restored_on(&MemberNames::new(&[name.to_owned()])).map(|branch| branch.id)
+        };
+        assert_eq!(found(&[RESTORED], "x"), Some(2));
+        assert_eq!(found(&[RESTORED, "a 1 +h1+f1+e3+nx,y,2"], "x"), Some(2), "the members have started empty since");
+
+        assert_eq!(found(&[RESTORED], "z"), None, "it has other members");
+        assert_eq!(found(&["b 60 +h2+f2+e2+nx,y,2"], "x"), None, "it began empty");
+        assert_eq!(found(&[RESTORED, "a 55 +h1+f1+e1+nx,y,2"], "x"), None, "an older cluster has moved here");
     }
 
     #[test]

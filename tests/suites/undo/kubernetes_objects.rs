@@ -533,6 +533,8 @@ async fn pods_that_can_not_simply_return_are_named_or_left_to_their_controllers(
         let plan = restore(&member, &format!("{keys} --revision {whole}")).json();
         ["claim", "gpu"].iter().for_each(|name| assert_warned(&plan, "have a device", name));
         assert_warned(&plan, "belong to a Job", "once. --without-pods");
+        let last_warning = plan["warnings"].as_array().unwrap().last().unwrap().as_str().unwrap();
+        assert!(last_warning.starts_with("running processes do not return"), "it must not be the headline: {plan}");
         let plan = restore(&member, &format!("{keys} --revision {whole} --without-pods")).json();
         let pods = planned_paths(&plan).into_iter().filter(|path| path.starts_with("pods/"));
         assert_eq!(Vec::from_iter(pods), ["pods/shop/bare"]);

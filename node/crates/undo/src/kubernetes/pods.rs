@@ -47,7 +47,7 @@ impl ReturningPods {
         }
     }
 
-    /// Returns the warnings about the Pods that return.
+    /// Returns the warnings about the Pods that return. The first becomes the headline, so the general one is last.
     pub(super) fn warnings(&self, choice: PodChoice) -> Vec<String> {
         let remedy = match choice {
             PodChoice::Restored => "--without-pods leaves Pods to their controllers",
@@ -55,13 +55,6 @@ impl ReturningPods {
         };
 
         let mut warnings = Vec::new();
-        if self.has_any {
-            warnings.push(
-                "running processes do not return: the Pods start again, with empty local volumes. Until they start, \
-                 their old IP addresses may lead to other Pods"
-                    .to_owned(),
-            );
-        }
         if let Some(names) = self.with_device.text() {
             warnings.push(format!(
                 "these Pods have a device or a ResourceClaim, and may never start, since they are bound to a node and \
@@ -73,6 +66,13 @@ impl ReturningPods {
                 "these Pods belong to a Job or are never restarted, so they may fail at once, which counts against a \
                  Job's backoffLimit: {names}. {remedy}"
             ));
+        }
+        if self.has_any {
+            warnings.push(
+                "running processes do not return: the Pods start again, with empty local volumes. Until they start, \
+                 their old IP addresses may lead to other Pods"
+                    .to_owned(),
+            );
         }
         warnings
     }

@@ -238,9 +238,18 @@ impl InitialMembers {
         self.ids.iter().any(|id| branch.initial_members.contains(&lower_half(id.0)))
     }
 
-    /// Returns the branches that name these members, and those that have replaced them.
+    /// Returns true if a branch names these members, or is their restore into a new target under another token.
+    fn have_run(&self, branch: &Branch, branches: &Branches) -> bool {
+        if self.are_named_by(branch) {
+            return true;
+        }
+        let Some(names) = &self.names_without_token else { return false };
+        branches.first_if_restored_on(names).is_some_and(|first| first.id == branch.id)
+    }
+
+    /// Returns the branches that these members have run, and those that have replaced them.
     fn branches_in<'a>(&self, branches: &'a Branches) -> Vec<&'a Branch> {
-        branches.with_replacements(branches.iter().filter(|branch| self.are_named_by(branch)).collect())
+        branches.with_replacements(branches.iter().filter(|branch| self.have_run(branch, branches)).collect())
     }
 }
 
@@ -270,12 +279,9 @@ impl Verifiers {
         // Forget the branches that are no longer in the target.
         self.0.retain(|id, _| is_candidate(*id));
 
-        let names = initial_members.names_without_token.as_ref();
-        let restored_first = names.and_then(|names| branches.first_if_restored_on(names)).map(|branch| branch.id);
-
         let mut own = Vec::new();
         for branch in branches.iter() {
-            if initial_members.are_named_by(branch) || restored_first == Some(branch.id) {
+            if initial_members.have_run(branch, branches) {
                 own.push(branch);
             } else if is_candidate(branch.id) {
                 let verifier = self.verifier(target, branch);
@@ -403,6 +409,17 @@ mod tests {
         for nothing_later in ["a 40 +h1+ff1+e1", "b 90 +h2+f77+e1", "b 40 +h2+f77+r2+p1-28-g0"] {
             assert!(all(&[nothing_later]).iter().all(Vec::is_empty), "{nothing_later}");
         }
+    }
+
+    #[test]
+    fn a_leftover_snapshot_restore_finds_the_later_writes_of_a_restore_into_a_new_target() {
+        let branches = Branches::of(&listing(&["b 60 +h2+f2+r2+p-28-g0+nx,y,2"]), None);
+        let found = |names_without_token| {
+            let members = InitialMembers { names_without_token, ..initial_members() };
+            restored_branch_past(&branches, &members, 40).map(|branch| branch.id)
+        };
+        assert_eq!(found(Some(MemberNames::new(&["x".to_owned()]))), Some(2));
+        assert_eq!(found(None), None, "a new token asks for a new restore");
     }
 
     #[test]

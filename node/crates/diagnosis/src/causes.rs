@@ -42,6 +42,7 @@ const CAUSES: &[(ProblemCode, Reach, &[ProblemCode])] = &[
     (AlarmCorrupt, Member, &[MemberWaiting, MemberStalled, Lag]),
     (DataCorrupt, Member, &[MemberStalled, Lag]),
     (CertificateExpired, Member, &[MemberUnreachable, PeerBlocked]),
+    (CertificateRefused, Member, &[MemberUnreachable, PeerBlocked]),
     (MemberWaiting, Member, &[MemberUnreachable, MemberMissing, MemberStalled, PeerBlocked, Lag, StandbyLag]),
     (PeerUrl, Member, &[MemberUnreachable, PeerBlocked]),
     (MemberUnreachable, Member, &[MemberStalled, PeerBlocked, Lag, StandbyLag, LeaderPriority]),

@@ -353,19 +353,27 @@ def session(release: Release) -> tuple[dict[str, str], str]:
         # The exit code 1 may be a finding, such as the alarm below.
         return subprocess.run([release.binary, *line.split()], cwd=home, env=env, text=True, capture_output=True, check=False)
 
-    def has_verified_backup() -> bool:
-        return bool(json.loads(execute("status --output json").stdout).get("last_verified_backup"))
+    def verified_backup_id() -> str | None:
+        backup = json.loads(execute("status --output json").stdout).get("last_verified_backup")
+        return str(backup["id"]) if backup else None
 
+    def await_verification(backup_id: str) -> None:
+        wait_for("the member has verified its new backup", lambda: verified_backup_id() == backup_id, 600)
+
+    # Several fields are null until the newest backup is verified, which a slow machine puts off. So the session waits
+    # for each backup. The first one is also the base of the increment that `backup list` must show.
+    wait_for("the member has verified its first backup", verified_backup_id, 600)
     outputs = {}
     for line in SESSION.strip().splitlines():
         cluster.ask(0, "kv/put", key="L2EvYi9j", value="MQ==")  # /a/b/c=1
         if line.startswith("status"):
-            wait_for("the member has verified its backup", has_verified_backup, 120)
             member = cluster.ask(0, "maintenance/status")["header"]["member_id"]
             cluster.ask(0, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
         done = execute(line)
         if line.endswith("json"):
             outputs[line] = done.stdout.strip() or sys.exit(f"FAILED: {release.binary} {line}\n{done.stderr}")
+        if line.startswith("backup now"):
+            await_verification(json.loads(done.stdout)["id"])
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:
         scraped = response.read().decode()
     cluster.stop()

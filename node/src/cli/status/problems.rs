@@ -87,10 +87,15 @@ fn fact_lines(facts: &[String]) -> Vec<String> {
 /// Leaves out the last clauses of a text that is longer than `length`. In an error, those are its advice.
 fn leading_clauses(text: &str, length: usize) -> &str {
     let mut kept = text;
+    let mut start = text;
     while kept.chars().count() > length
-        && let Some(end) = kept.rfind("; ").max(kept.rfind(". "))
+        && let Some(end) = start.rfind("; ").max(start.rfind(". "))
     {
-        kept = &kept[..end];
+        start = &start[..end];
+        let ends_in_parentheses = start.matches('(').count() > start.matches(')').count();
+        if !ends_in_parentheses {
+            kept = start;
+        }
     }
     kept
 }
@@ -204,6 +209,13 @@ mod tests {
                 assert!(lines[0].starts_with("  start") && lines[1].ends_with(" end"), "{lines:?}");
             }
         }
+    }
+
+    #[test]
+    fn no_clause_ends_inside_parentheses() {
+        let text = "it waits; backups exist (of cluster 1; at revision 9); restore them";
+        assert_eq!(leading_clauses(text, 60), "it waits; backups exist (of cluster 1; at revision 9)");
+        assert_eq!(leading_clauses(text, 45), "it waits");
     }
 
     #[test]

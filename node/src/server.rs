@@ -24,6 +24,7 @@ mod inherited_quota;
 mod initial_policies;
 mod logins;
 mod monitoring;
+mod peer_handshakes;
 mod plugins;
 mod raft;
 mod restart;

@@ -29,7 +29,7 @@ inhibit_rules:
     target_matchers: [alertname=~"KuorumBackupOld", severity!="critical"]
     equal: [job, cluster, namespace]
   - source_matchers: [alertname="KuorumCertificateExpired"]
-    target_matchers: [alertname=~"KuorumMemberDown|KuorumPeerBlocked"]
+    target_matchers: [alertname=~"KuorumCertificateRefused|KuorumMemberDown|KuorumPeerBlocked"]
     equal: [job, cluster, namespace, instance]
   - source_matchers: [alertname="KuorumCertificateRefused"]
     target_matchers: [alertname=~"KuorumMemberDown|KuorumPeerBlocked"]

@@ -484,7 +484,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The peer certificate of {{ $labels.instance }} is no longer accepted, and a restart would cut the member off"
+          summary: "New TLS connections between {{ $labels.instance }} and its peers are refused, so a restart would cut it off"
           runbook_url: node/docs/troubleshooting.md#certificate-refused
       - alert: KuorumReloadFailed
         expr: kuorum_problem{code="reload-failed"} > 1

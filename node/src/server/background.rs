@@ -88,6 +88,7 @@ fn start_scheduler(
             notices::run(Arc::clone(&context), Arc::clone(&node), external.clone(), cluster_id),
             super::monitoring::check_credentials(&node, external),
             super::monitoring::probe_peers(&node),
+            super::peer_handshakes::run(&node),
             comparison::run(Arc::clone(&node.own.lifecycle), credentials, intervals),
         );
     })

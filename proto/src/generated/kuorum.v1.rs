@@ -5481,6 +5481,9 @@ pub struct MemberReport {
     /// The peers that have answered its last call, at most some seconds ago. Empty from older builds.
     #[prost(message, repeated, tag = "62")]
     pub peer_latencies: ::prost::alloc::vec::Vec<PeerLatency>,
+    /// The connected peers with which a new TLS handshake fails. Empty from older builds.
+    #[prost(message, repeated, tag = "63")]
+    pub refused_handshakes: ::prost::alloc::vec::Vec<RefusedHandshake>,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -5490,6 +5493,27 @@ impl ::prost::Name for MemberReport {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/kuorum.v1.MemberReport".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefusedHandshake {
+    /// The peer that the reporting member has dialled.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// True if the peer refuses the reporting member's certificate, and false if the reporting member refuses the peer's.
+    #[prost(bool, tag = "2")]
+    pub is_refused_by_peer: bool,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RefusedHandshake {
+    const NAME: &'static str = "RefusedHandshake";
+    const PACKAGE: &'static str = "kuorum.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "kuorum.v1.RefusedHandshake".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/kuorum.v1.RefusedHandshake".into()
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5592,9 +5616,6 @@ pub struct CertificateStatus {
     /// The first valid second. Absent from older builds.
     #[prost(int64, optional, tag = "5")]
     pub not_before_s: ::core::option::Option<i64>,
-    /// Why the member's own peer CA file, CRL or allowed names refuse this peer certificate, since a reload. Otherwise empty.
-    #[prost(string, tag = "6")]
-    pub refusal: ::prost::alloc::string::String,
 }
 impl ::prost::Name for CertificateStatus {
     const NAME: &'static str = "CertificateStatus";

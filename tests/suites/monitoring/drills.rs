@@ -3,14 +3,14 @@
 
 mod random;
 mod site;
+mod tls;
 mod unrelated;
 
 use std::fs;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all};
 use kuorum_proto::etcdserverpb as pb;
-use kuorum_tests::certificates::{self, Authority, Holder, Secured};
 use kuorum_tests::cluster::Cluster;
 use kuorum_tests::member::Member;
 use kuorum_tests::network::{Condition, Network};
@@ -18,7 +18,6 @@ use kuorum_tests::plugin_command::metrics;
 use kuorum_tests::plugin_file::{PluginFile, golden_path};
 use kuorum_tests::ports::free_ports;
 use kuorum_tests::random::Random;
-use kuorum_tests::s3::write_private;
 use kuorum_tests::small_disk::SmallDisk;
 use kuorum_tests::subject::Subject;
 use kuorum_tests::{block_on, files};
@@ -74,9 +73,9 @@ fn each_problem_is_named_reaches_the_pager_and_ends_with_its_remedy() {
         ("plugin", plugin().boxed_local()),
         ("divergence", divergence().boxed_local()),
         ("damage", corrupt_value().boxed_local()),
-        ("certificates", expiry().boxed_local()),
-        ("reload", failed_reload().boxed_local()),
-        ("ca-rotation", missed_peer_certificate().boxed_local()),
+        ("certificates", tls::expiry().boxed_local()),
+        ("reload", tls::failed_reload().boxed_local()),
+        ("ca-rotation", tls::missed_machine().boxed_local()),
         ("etcd", forgotten_etcd().boxed_local()),
         ("old-backup", old_backup().boxed_local()),
         ("unreadable", unreadable_backup().boxed_local()),
@@ -491,69 +490,6 @@ async fn no_fsync() {
     site.cluster.members[0].kill();
     site.cluster.members[0].flags.retain(|flag| flag != "--unsafe-no-fsync");
     site.cluster.members[0].start_ready().await;
-    site.recovers().await;
-}
-
-async fn expiry() {
-    let home = tempfile::tempdir().unwrap();
-    let authority = Authority::new(home.path(), "ca");
-    let now = fs::metadata(&authority.file).unwrap().modified().unwrap().duration_since(UNIX_EPOCH).unwrap();
-    let secured = Secured {
-        member: authority.sign("ending", Holder::MemberUntil(now.as_secs() + 86_400)),
-        ..Secured::by(&authority)
-    };
-    let mut site = Site::of(Cluster::secured(&Subject::kuorum(), 1, &secured)).start().await;
-    site.sees(&["certificate-ending"]).await;
-    site.cluster.client(0).maintenance.alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 1 }).await.unwrap();
-    // etcdctl needs the operator's certificate.
-    let problem = site.sees_causes(2, &["alarm-nospace", "certificate-ending"]).await;
-    site.follows(&problem);
-    site.set(0, "later", true);
-    says(&site.sees(&["certificate-expired"]).await["advice"], secured.member.certificate.to_str().unwrap());
-    let renewed = authority.sign("renewed", Holder::Member);
-    certificates::replace(&secured.member.certificate, &[&renewed.certificate]);
-    certificates::replace(&secured.member.key, &[&renewed.key]);
-    site.recovers().await;
-}
-
-async fn failed_reload() {
-    let home = tempfile::tempdir().unwrap();
-    let secured = Secured::by(&Authority::new(home.path(), "ca"));
-    let credentials = home.path().join("credentials.toml");
-    write_private(&credentials, "[a]\nserver = 'https://a'\n");
-    let mut cluster = Cluster::secured(&Subject::kuorum(), 1, &secured);
-    cluster.members[0].flags.push(format!("--plugin-credentials={}", credentials.display()));
-    let mut site = Site::of(cluster).start().await;
-
-    for file in [&secured.member.key, &credentials] {
-        let content = fs::read(file).unwrap();
-        fs::write(file, "").unwrap();
-        says(&site.sees(&["reload-failed"]).await["text"], file.to_str().unwrap());
-        fs::write(file, content).unwrap();
-        site.recovers().await;
-    }
-}
-
-async fn missed_peer_certificate() {
-    let home = tempfile::tempdir().unwrap();
-    let [old, new] = ["old", "new"].map(|name| Authority::new(home.path(), name));
-    let peer = old.sign("peer", Holder::Member);
-    let peer_cas = home.path().join("peer-cas.pem");
-    certificates::replace(&peer_cas, &[&old.file, &new.file]);
-    let mut cluster = Cluster::secured(&Subject::kuorum(), 1, &Secured::by(&old));
-    for (flag, file) in [("cert", &peer.certificate), ("key", &peer.key), ("trusted-ca", &peer_cas)] {
-        cluster.members[0].flags.push(format!("--peer-{flag}-file={}", file.display()));
-    }
-    let mut site = Site::of(cluster).start().await;
-
-    certificates::replace(&peer_cas, &[&new.file]);
-    let problem = site.sees(&["certificate-refused"]).await;
-    says(&problem["text"], "no trusted CA has signed");
-    says(&problem["advice"], peer.certificate.to_str().unwrap());
-
-    let renewed = new.sign("renewed", Holder::Member);
-    certificates::replace(&peer.certificate, &[&renewed.certificate]);
-    certificates::replace(&peer.key, &[&renewed.key]);
     site.recovers().await;
 }
 

@@ -46,7 +46,7 @@ fn alerts_for<'a>(rules: &'a str, code: &str) -> Vec<&'a str> {
 
 #[test]
 fn each_problem_has_a_drill_a_rule_and_a_section() {
-    let drills = read("tests/suites/monitoring/drills.rs");
+    let drills = read("tests/suites/monitoring/drills.rs") + &read("tests/suites/monitoring/drills/tls.rs");
     let rules = read(RULES);
     let manual = read("node/docs/troubleshooting.md");
     let codes = problem_codes();

@@ -41,7 +41,7 @@ const CAUSES: &[(ProblemCode, Reach, &[ProblemCode])] = &[
     (Quota, Cluster, &[QuotaWarning]),
     (AlarmCorrupt, Member, &[MemberWaiting, MemberStalled, Lag]),
     (DataCorrupt, Member, &[MemberStalled, Lag]),
-    (CertificateExpired, Member, &[MemberUnreachable, PeerBlocked]),
+    (CertificateExpired, Member, &[CertificateRefused, MemberUnreachable, PeerBlocked]),
     (CertificateRefused, Member, &[MemberUnreachable, PeerBlocked]),
     (MemberWaiting, Member, &[MemberUnreachable, MemberMissing, MemberStalled, PeerBlocked, Lag, StandbyLag]),
     (PeerUrl, Member, &[MemberUnreachable, PeerBlocked]),

@@ -45,8 +45,8 @@ impl fmt::Display for CertificateRole<'_> {
     }
 }
 
-/// Returns a problem for each certificate that is refused, is not valid now or expires soon. A certificate with several
-/// roles gets only one for its dates.
+/// Returns a problem for each certificate that is not valid now or expires soon. A certificate with several roles gets
+/// only one.
 pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (position, certificate) in certificates.iter().enumerate() {
@@ -55,26 +55,20 @@ pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Probl
             let roles = roles_text(certificate, certificates);
             problems.extend(check_validity(certificate, &roles, now_ms));
         }
-        if !certificate.refusal.is_empty() {
-            problems.push(describe_refusal(certificate));
-        }
     }
     problems
 }
 
-/// Returns the problem of a peer certificate that the member's own files have stopped accepting.
-fn describe_refusal(certificate: &CertificateStatus) -> Problem {
-    let CertificateStatus { role, subject, refusal, file, .. } = certificate;
-    let text = format!(
-        "its {role} ({subject}) is refused by its own peer files: {refusal}; open connections still work, but new ones \
-         fail"
-    );
-    let advice = format!(
-        "restart no member yet; compare this member's peer CA file with the others', and add a missing CA to it; if \
-         the CA file is right, replace {file}"
-    );
-    let found = problem(Critical, ProblemCode::CertificateRefused, text, &advice);
-    found.summary("a member no longer accepts its own peer certificate", &[refusal], advice)
+/// Returns the files of the certificates that the peer port uses: the member's own, and its CA's.
+pub(crate) fn peer_files(certificates: &[CertificateStatus]) -> Vec<&str> {
+    let mut files = Vec::new();
+    for certificate in certificates {
+        let is_for_peers = CertificateRole::parse(&certificate.role).is_some_and(|role| role.port == "peer port");
+        if is_for_peers && !certificate.file.is_empty() {
+            files.push(certificate.file.as_str());
+        }
+    }
+    files
 }
 
 fn is_same_certificate(one: &CertificateStatus, other: &CertificateStatus) -> bool {
@@ -176,7 +170,6 @@ mod tests {
             subject: "CN=a".into(),
             not_after_s,
             not_before_s: lifetime_s.map(|lifetime_s| not_after_s - lifetime_s),
-            refusal: String::new(),
         }
     }
 
@@ -208,17 +201,6 @@ mod tests {
             },
         );
         assert_eq!(severities, [Some(Critical), None, None]);
-    }
-
-    #[test]
-    fn a_refusal_is_reported_even_if_the_client_port_has_the_same_certificate() {
-        let [of_clients, mut of_peers] = ["client port's certificate", "peer port's certificate"]
-            .map(|role| certificate(role, "a.pem", None, 100 * DAY_S));
-        of_peers.refusal = "no trusted CA has signed its certificate".into();
-
-        let [found] = &check(&[of_clients, of_peers])[..] else { panic!("there must be one problem") };
-        assert_eq!((found.code.as_str(), found.severity()), ("certificate-refused", Critical));
-        assert!(found.text.contains("no trusted CA") && found.advice.contains("replace a.pem"), "{found:?}");
     }
 
     #[test]

@@ -39,6 +39,7 @@ mod quorum_loss;
 mod quorum_summary;
 mod recovery_steps;
 mod redaction;
+mod refused_certificates;
 mod remedies;
 mod reporting;
 mod restore_problems;

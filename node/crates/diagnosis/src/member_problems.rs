@@ -16,7 +16,8 @@ use crate::remedies::{Remedies, and_peer_certificates, check_disk_advice};
 use crate::space_remedies::{QUOTA_PERCENT_MAX, quota_percent};
 use crate::state_json::{state_of, states_of};
 use crate::{
-    alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, standby, states,
+    alarm_problems, backup_problems, certificate_problems, disk_problems, plugin_problems, pods, refused_certificates,
+    standby, states,
 };
 
 /// etcd refuses proposals on a member that is further behind (maxGapBetweenApplyAndCommitIndex).
@@ -42,6 +43,7 @@ pub(crate) fn find(remedies: &Remedies<'_>, member: &MemberStatus, state: Option
         problems.extend(states::find(remedies, state));
         problems.extend(find_stale_peer_urls(remedies, member, state));
     }
+    problems.extend(refused_certificates::find(remedies.status, member));
     problems.extend(standby::find(remedies, member, state));
     problems
 }

@@ -150,6 +150,7 @@ fn redact_report(report: &mut MemberReport, targets: &mut TargetAliases) {
         cores: _,
         memory_limit_bytes: _,
         peer_latencies: _,
+        refused_handshakes: _,
         is_clock_distrusted: _,
     } = report;
 

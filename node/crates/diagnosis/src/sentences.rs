@@ -115,7 +115,7 @@ fn problem_words(code: Code) -> Option<(&'static str, &'static str)> {
             ("has a certificate that is not valid now", "no longer reports an invalid certificate")
         }
         Code::CertificateRefused => {
-            ("has a peer certificate that its own files refuse", "no longer reports a refused peer certificate")
+            ("fails new TLS handshakes with a peer", "no longer reports a refused peer certificate")
         }
         Code::Plugin => ("has an enforced plugin that does not work", "no longer reports a plugin that does not work"),
         Code::MemberUnreachable => ("is unreachable, or does not reach a peer", "is no longer reported as unreachable"),

@@ -14,7 +14,6 @@
 //! - [`certificate`]: the parser, with [`extensions`] and [`asn1`]
 //! - [`address`]: the check of a peer's source address against its SANs
 //! - [`key_exchange`]: X25519MLKEM768, which ring lacks
-//! - [`self_check`]: the check of a member's peer certificate against its own CA file
 //! - [`self_signed`]: certificates that a member generates
 //!
 //! Most cryptography is ring's, which builds in seconds with a C compiler alone.
@@ -34,7 +33,6 @@ mod names;
 mod pem;
 mod policies;
 mod refusal;
-mod self_check;
 mod self_signed;
 mod signature;
 mod trust;
@@ -52,7 +50,7 @@ use kuorum_base::{info, warn};
 use kuorum_config::{Scheme, SecurityConfig, TlsConfig, Url};
 use parking_lot::RwLock;
 use refusal::TlsRefusal;
-pub use refusal::{HandshakeFailure, alert_message, explain, failure_in, is_unknown_ca};
+pub use refusal::{CertificateRefusal, HandshakeFailure, alert_message, explain, failure_in, is_unknown_ca};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::ServerName;
@@ -60,7 +58,6 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion, version};
-use self_check::SelfCheck;
 use self_signed::GeneratedCertificate;
 use trust::{ClientVerifier, ServerVerifier, TrustPolicy};
 
@@ -89,19 +86,6 @@ struct CredentialsState {
     /// Why the files as they are now can't be used.
     // A lock: the thread that reloads writes it, and any I/O worker may report it.
     refusal: RwLock<Option<String>>,
-    /// `None` except for peers, since only those present their certificates to each other.
-    // A lock, for the same reason.
-    self_check: RwLock<Option<SelfCheck>>,
-}
-
-/// A certificate whose expiry would break new connections.
-pub struct CertificateInUse<'a> {
-    pub role: &'static str,
-    /// `None` for a generated certificate.
-    pub file: Option<&'a Path>,
-    pub certificate: Certificate,
-    /// The reason why the member's own files no longer accept this peer certificate.
-    pub refusal: Option<String>,
 }
 
 /// The contents of the files, ready for use.
@@ -146,10 +130,7 @@ impl ClientCertificate {
 impl MemberTls {
     /// Reads the files. An error names the file, what is wrong with it, and what to do.
     pub fn load(config: &TlsConfig) -> Result<Self> {
-        let clients = TlsCredentials::load(&config.clients)?;
-        let peers = TlsCredentials::load(&config.peers)?;
-        peers.begin_self_check();
-        Ok(Self { clients, peers })
+        Ok(Self { clients: TlsCredentials::load(&config.clients)?, peers: TlsCredentials::load(&config.peers)? })
     }
 
     /// Saves self-signed certificates in the data directory, so that they survive a restart.
@@ -181,21 +162,8 @@ impl TlsCredentials {
         let generated = settings.self_signed.as_ref().map(GeneratedCertificate::load_or_generate).transpose()?;
         let contents = TlsFiles::read(settings)?;
         let loaded = RwLock::new(Arc::new(LoadedTls::new(contents, settings, generated.as_ref())?));
-        Ok(Self(Arc::new(CredentialsState {
-            settings: settings.clone(),
-            provider,
-            generated,
-            loaded,
-            refusal: RwLock::new(None),
-            self_check: RwLock::new(None),
-        })))
-    }
-
-    /// Checks the own certificates against the own CA file, now and after each reload.
-    fn begin_self_check(&self) {
-        let mut self_check = SelfCheck::default();
-        self_check.update(&self.0.loaded.read());
-        *self.0.self_check.write() = Some(self_check);
+        let refusal = RwLock::new(None);
+        Ok(Self(Arc::new(CredentialsState { settings: settings.clone(), provider, generated, loaded, refusal })))
     }
 
     /// Returns why the present content of the files is not in use.
@@ -216,34 +184,19 @@ impl TlsCredentials {
         Some(loaded.client_identity.as_ref()?.leaf.subject.common_name.clone())
     }
 
-    /// Returns the certificates whose expiry would break new connections.
-    pub fn in_use(&self) -> Vec<CertificateInUse<'_>> {
-        let loaded = Arc::clone(&self.0.loaded.read());
-        let settings = &self.0.settings;
-        let (mut server_refusal, mut client_refusal) = match &*self.0.self_check.read() {
-            Some(check) => (check.as_server.refusal.clone(), check.as_client.refusal.clone()),
-            None => (None, None),
-        };
-        if settings.when_calling.is_none() {
-            // One certificate serves both directions.
-            server_refusal = server_refusal.or(client_refusal.take());
-        }
-
-        let mut all = Vec::new();
-        let mut add = |role, file, certificate: &Certificate, refusal| {
-            all.push(CertificateInUse { role, file, certificate: certificate.clone(), refusal });
-        };
+    /// The certificates whose expiry would break new connections, each with its role and file. A generated one has no
+    /// file.
+    pub fn in_use(&self) -> Vec<(&'static str, Option<&Path>, Certificate)> {
+        let (loaded, settings) = (self.0.loaded.read(), &self.0.settings);
+        let [own, calling] = [&settings.own, &settings.when_calling].map(|files| Some(&*files.as_ref()?.certificate));
         let leaf = loaded.identity.as_ref().map(|identity| &identity.leaf);
-        if let Some(leaf) = leaf {
-            add("certificate", settings.own.as_ref().map(|files| &*files.certificate), leaf, server_refusal);
-        }
-        if let (Some(files), Some(identity)) = (&settings.when_calling, &loaded.client_identity) {
-            add("certificate for outgoing connections", Some(&*files.certificate), &identity.leaf, client_refusal);
-        }
-        if let Some(ca) = loaded.trust.main_ca(leaf) {
-            add("CA", settings.authorities.as_deref(), ca, None);
-        }
-        all
+        let client_leaf = loaded.client_identity.as_ref().filter(|_| calling.is_some()).map(|identity| &identity.leaf);
+        let all = [
+            ("certificate", own, leaf),
+            ("certificate for outgoing connections", calling, client_leaf),
+            ("CA", settings.authorities.as_deref(), loaded.trust.main_ca(leaf)),
+        ];
+        all.into_iter().filter_map(|(role, file, certificate)| Some((role, file, certificate?.clone()))).collect()
     }
 
     /// Returns true if the source address of an incoming connection must match the SANs of its certificate.
@@ -344,9 +297,6 @@ impl TlsCredentials {
                     "certificates have changed; new connections use them",
                     certificate = loaded.identity.as_ref().map_or_else(String::new, |new| new.leaf.to_string())
                 );
-                if let Some(self_check) = &mut *self.0.self_check.write() {
-                    self_check.update(&loaded);
-                }
                 *self.0.loaded.write() = Arc::new(loaded);
             }
             Err(message) => match last_error {

@@ -442,6 +442,11 @@ impl Peers {
         self.0.links.read().get(&member)?.streams.iter().find_map(PeerLink::blocked_because)
     }
 
+    /// Whether this member is connected to a peer by a connection that it has dialled at the peer's listed URL.
+    pub fn is_dialled(&self, member: MemberId) -> bool {
+        self.connected_for(member).is_some() && self.blocked_because(member).is_none()
+    }
+
     /// Whether this peer's build has feature levels. `None` while no request can be sent to it.
     pub fn knows_levels(&self, member: MemberId) -> Option<bool> {
         self.0.links.read().get(&member)?.streams[PeerStream::Requests as usize].knows_levels()

@@ -14,7 +14,7 @@ use kuorum_tests::subject::{Subject, isolated, oracle, target_dir, workspace};
 use serde_json::{Value, json};
 
 const SEEN_WITHIN: Duration = Duration::from_secs(150);
-const POLL: Duration = Duration::from_millis(300);
+pub(super) const POLL: Duration = Duration::from_millis(300);
 
 /// Faults that are on while a file of that name is in the directory FAULTS.
 const FAULTS: &str = r#"

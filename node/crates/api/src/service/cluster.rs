@@ -206,7 +206,7 @@ fn check_promote(node: &Node, id: MemberId) -> Result<()> {
         return Err(Refusal::NotEnoughStarted);
     }
     // Two voters stay connected as long as one of them can dial the other.
-    if !is_dialled(node, id) {
+    if !node.peers.transport.is_dialled(id) {
         check_only_voter_is_reachable(node, &members)?;
     }
     Ok(())
@@ -250,15 +250,11 @@ fn check_remove(node: &Node, id: MemberId) -> Result<()> {
     }
     // Members that can't be dialled do not reach each other, and may have a quorum only through this one.
     let mut others = members.iter().filter(|member| !member.is_learner && member.id != id);
-    if id == node.header_fields.member_id && voters > 2 && !others.any(|other| is_dialled(node, other.id)) {
+    let dials_a_voter = others.any(|other| node.peers.transport.is_dialled(other.id));
+    if id == node.header_fields.member_id && voters > 2 && !dials_a_voter {
         return Err(Refusal::Unhealthy);
     }
     Ok(())
-}
-
-/// Whether this member is connected to `other`, and can dial its listed peer URL.
-fn is_dialled(node: &Node, other: MemberId) -> bool {
-    node.peers.transport.connected_for(other).is_some() && node.peers.transport.blocked_because(other).is_none()
 }
 
 /// Whether the started voters are a quorum after removing `without` and adding `more` voters, `more_started` of them

@@ -438,6 +438,7 @@ async fn member_report(node: &Node, request: &ClusterStatusRequest) -> Result<Me
         cores: u32::try_from(node.monitor.machine.cores).unwrap_or(u32::MAX),
         memory_limit_bytes: node.monitor.machine.memory_bytes,
         peer_latencies: node.monitor.peer_latencies(),
+        refused_handshakes: node.monitor.refused_handshakes.lock().clone(),
         events: if request.with_events { node.monitor.events.list() } else { Vec::new() },
     })
 }
@@ -456,16 +457,13 @@ fn reload_failures(node: &Node) -> Vec<String> {
 pub(crate) fn certificates(node: &Node) -> Vec<CertificateStatus> {
     let mut all = Vec::new();
     for (port, credentials) in [("client port", &node.own.tls.clients), ("peer port", &node.own.tls.peers)] {
-        for used in credentials.in_use() {
-            all.push(CertificateStatus {
-                role: CertificateRole { port, usage: used.role }.to_string(),
-                file: used.file.map(|file| file.display().to_string()).unwrap_or_default(),
-                not_before_s: Some(used.certificate.not_before_s()),
-                not_after_s: used.certificate.not_after_s(),
-                subject: used.certificate.subject.text,
-                refusal: used.refusal.unwrap_or_default(),
-            });
-        }
+        all.extend(credentials.in_use().into_iter().map(|(role, file, certificate)| CertificateStatus {
+            role: CertificateRole { port, usage: role }.to_string(),
+            file: file.map(|file| file.display().to_string()).unwrap_or_default(),
+            not_before_s: Some(certificate.not_before_s()),
+            not_after_s: certificate.not_after_s(),
+            subject: certificate.subject.text,
+        }));
     }
     all
 }

@@ -45,11 +45,6 @@ impl TlsRefusal {
         Self::untrusted(message)
     }
 
-    /// Returns true if a certificate of the chain has expired, or is not valid yet.
-    pub(super) fn is_about_validity_period(&self) -> bool {
-        self.alert == Alert::Expired
-    }
-
     /// An error for which rustls sends the right alert. It cannot carry the message.
     pub(super) fn as_alert(&self) -> Error {
         Error::InvalidCertificate(match self.alert {
@@ -120,6 +115,24 @@ impl HandshakeFailure {
             Some(Error::AlertReceived(AlertDescription::CertificateExpired)) => Self::ClientCertificateExpired,
             Some(Error::AlertReceived(AlertDescription::UnknownCA)) => Self::ClientUntrusted,
             _ => Self::Other,
+        }
+    }
+}
+
+/// The refusal of a certificate that has ended a client's handshake, with its reason.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CertificateRefusal {
+    ByClient(String),
+    ByServer(String),
+}
+
+impl CertificateRefusal {
+    /// Finds the refusal in an error, which may have passed [`explain`]. Returns `None` for an error of another kind.
+    pub fn of(error: &anyhow::Error) -> Option<Self> {
+        match error.chain().find_map(|cause| rustls_error(cause.downcast_ref::<io::Error>()?))? {
+            refusal @ Error::InvalidCertificate(_) => Some(Self::ByClient(message(refusal))),
+            Error::AlertReceived(alert) => Some(Self::ByServer(alert_message(*alert))),
+            _ => None,
         }
     }
 }

@@ -352,52 +352,6 @@ fn new_files_are_used_once_they_fit_together() {
 }
 
 #[test]
-fn a_reload_that_refuses_the_own_peer_certificate_is_reported_until_it_is_corrected() {
-    let dir = tempfile::tempdir().unwrap();
-    let [old, new] = ["old", "new"].map(|name| TestCa::new(dir.path(), name));
-    let rules = SecurityConfig {
-        own: Some(old.server()),
-        when_calling: Some(old.signs(VALID)),
-        authorities: old.file(),
-        names: vec!["server".into(), VALID.name.into()],
-        ..SecurityConfig::default()
-    };
-    let tls = MemberTls::load(&TlsConfig { clients: rules.clone(), peers: rules }).unwrap();
-    let refused_after = |names: &[&str]| {
-        for name in names {
-            std::fs::copy(new.dir.join(name), old.dir.join(name)).unwrap();
-        }
-        tls.clients.reload(&mut None);
-        tls.peers.reload(&mut None);
-        assert!(tls.clients.in_use().iter().all(|used| used.refusal.is_none()), "clients may have another CA");
-        let refused = tls.peers.in_use().into_iter().filter(|used| used.refusal.is_some());
-        Vec::from_iter(refused.map(|used| used.certificate.subject.common_name))
-    };
-
-    new.server();
-    new.signs(VALID);
-    assert_eq!(refused_after(&["ca.pem"]), ["server", "fine"]);
-    assert_eq!(refused_after(&["server.pem", "server.key"]), ["fine"]);
-    assert_eq!(refused_after(&["fine.pem", "fine.key"]), [""; 0]);
-    new.signs(LeafSpec { usage: ExtendedKeyUsagePurpose::ServerAuth, ..VALID });
-    assert_eq!(refused_after(&["fine.pem", "fine.key"]), ["fine"]);
-    new.signs(LeafSpec { until_year: 2000, ..VALID });
-    assert_eq!(refused_after(&["fine.pem", "fine.key"]), [""; 0], "expiry is a problem of its own");
-}
-
-#[test]
-fn a_ca_file_that_never_covered_the_own_peer_certificate_is_not_reported() {
-    let dir = tempfile::tempdir().unwrap();
-    let [own, others] = ["own", "others"].map(|name| TestCa::new(dir.path(), name));
-    let peers = SecurityConfig { own: Some(own.server()), authorities: others.file(), ..SecurityConfig::default() };
-    let tls = MemberTls::load(&TlsConfig { clients: SecurityConfig::default(), peers }).unwrap();
-
-    own.server();
-    tls.peers.reload(&mut None);
-    assert!(tls.peers.in_use().iter().all(|used| used.refusal.is_none()));
-}
-
-#[test]
 fn unusable_files_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let ca = TestCa::new(dir.path(), "ca");

@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 
 use kuorum_config::SecurityConfig;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -13,7 +12,7 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, ProtocolVersion, S
 
 use super::chain::{CertificatePool, PathBuilder, TlsSide};
 use super::crl::CrlSet;
-use super::files::{TlsFiles, TlsIdentity, TlsWarnings, Unparsable};
+use super::files::{TlsFiles, TlsWarnings, Unparsable};
 use super::refusal::{Alert, TlsRefusal};
 use super::signature::{RSA_BITS_SENT_MAX, SCHEMES};
 use super::{Certificate, ClientCertificate};
@@ -90,22 +89,6 @@ impl TrustPolicy {
     /// Returns true if a CA file is set, so that clients must present a certificate.
     pub(super) fn has_ca_file(&self) -> bool {
         self.roots.is_some()
-    }
-
-    /// Returns the reason why a member with these rules would refuse one of this member's own certificates. Returns
-    /// `None` without a CA file, and for a certificate that has only expired, which is reported as such.
-    pub(super) fn refusal_of_own(&self, identity: &TlsIdentity, side: TlsSide) -> Option<String> {
-        let roots = self.roots.as_ref()?;
-        if side == TlsSide::Server && self.insecure_skip_verify {
-            return None;
-        }
-
-        // The clock of the CA may be ahead, and that must not hide a wrong chain.
-        let valid_from_s = u64::try_from(identity.leaf.not_before_s()).unwrap_or(0);
-        let time = UnixTime::since_unix_epoch(Duration::from_secs(UnixTime::now().as_secs().max(valid_from_s)));
-        let chain = PresentedChain { leaf: &identity.leaf, others: &identity.certified.cert[1..] };
-        let refusal = self.check(chain, Some(roots), side, time).err()?;
-        if refusal.is_about_validity_period() { None } else { Some(refusal.to_string()) }
     }
 
     /// `roots` is `None` for the OS's CAs.

@@ -9,7 +9,8 @@ use kuorum_base::metrics;
 use kuorum_diagnosis::{OpenProblem, ProblemChange, ProblemCode, open_problems, reported_problems, state_of};
 use kuorum_member::member_state::MemberState;
 use kuorum_proto::kuorum::v1::{
-    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, PeerLatency, Problem, ProblemGroup, Severity,
+    ClusterStatusRequest, ClusterStatusResponse, LoadPoint, MemberStatus, PeerLatency, Problem, ProblemGroup,
+    RefusedHandshake, Severity,
 };
 use kuorum_state::cluster::MemberId;
 use parking_lot::Mutex;
@@ -28,6 +29,8 @@ pub struct Monitor {
     pub leader_priority: LeaderPriority,
     // A lock, since a background job writes it and any I/O worker may report it.
     pub(super) credentials_refusal: Mutex<Option<String>>,
+    // A lock, for the same reason.
+    pub(super) refused_handshakes: Mutex<Vec<RefusedHandshake>>,
     // A lock, since any I/O worker may assess.
     memory: Mutex<Memory>,
 }
@@ -84,6 +87,7 @@ impl Monitor {
             machine: Machine::measure(),
             leader_priority: LeaderPriority::default(),
             credentials_refusal: Mutex::default(),
+            refused_handshakes: Mutex::default(),
             memory,
         }
     }
@@ -100,6 +104,11 @@ impl Monitor {
     /// Records why the credentials file can't be reloaded, or that it can.
     pub fn set_credentials_refusal(&self, refusal: Option<String>) {
         *self.credentials_refusal.lock() = refusal;
+    }
+
+    /// Records the connected peers with which a new TLS handshake fails. Returns what was recorded before.
+    pub fn set_refused_handshakes(&self, refused: Vec<RefusedHandshake>) -> Vec<RefusedHandshake> {
+        std::mem::replace(&mut self.refused_handshakes.lock(), refused)
     }
 
     /// The time since this member first assessed the other one.

@@ -29,12 +29,12 @@ pub struct CertificateRole<'a> {
 
 impl<'a> CertificateRole<'a> {
     /// Parses what [`fmt::Display`] writes. Returns `None` for a text of another form.
-    fn parse(text: &'a str) -> Option<Self> {
+    pub(crate) fn parse(text: &'a str) -> Option<Self> {
         let (port, usage) = text.split_once("'s ")?;
         Some(Self { port, usage })
     }
 
-    fn is_ca(&self) -> bool {
+    pub(crate) fn is_ca(&self) -> bool {
         self.usage == "CA"
     }
 }
@@ -57,18 +57,6 @@ pub(crate) fn find(certificates: &[CertificateStatus], now_ms: u64) -> Vec<Probl
         }
     }
     problems
-}
-
-/// Returns the files of the certificates that the peer port uses: the member's own, and its CA's.
-pub(crate) fn peer_files(certificates: &[CertificateStatus]) -> Vec<&str> {
-    let mut files = Vec::new();
-    for certificate in certificates {
-        let is_for_peers = CertificateRole::parse(&certificate.role).is_some_and(|role| role.port == "peer port");
-        if is_for_peers && !certificate.file.is_empty() {
-            files.push(certificate.file.as_str());
-        }
-    }
-    files
 }
 
 fn is_same_certificate(one: &CertificateStatus, other: &CertificateStatus) -> bool {

@@ -4,12 +4,13 @@
 //! all reports. The problem is assigned to the side that fails with more members, which is the one that a restart would
 //! cut off.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use kuorum_proto::kuorum::v1::Severity::Critical;
 use kuorum_proto::kuorum::v1::{ClusterStatusResponse, MemberStatus, Problem};
 
-use crate::certificate_problems::peer_files;
+use crate::certificate_problems::CertificateRole;
 use crate::codes::{ProblemCode, problem};
 
 /// One member's refusal of another member's peer certificate.
@@ -27,27 +28,56 @@ pub(crate) fn find(status: &ClusterStatusResponse, member: &MemberStatus) -> Opt
     let mut assigned: Vec<&Refusal<'_>> = all.iter().filter(|refusal| suspect(refusal, &all).id == member.id).collect();
     assigned.sort_by_key(|refusal| !refusal.is_first_hand);
 
+    // One example of each direction is enough.
     let of_its_certificate = assigned.iter().find(|refusal| refusal.holder.id == member.id);
     let by_its_files = assigned.iter().find(|refusal| refusal.verifier.id == member.id);
+    let mut details = Vec::new();
     let mut facts = Vec::new();
-    for Refusal { verifier, holder, reason, .. } in of_its_certificate.into_iter().chain(by_its_files) {
-        facts.push(format!("{} refuses the peer certificate of {}: {reason}", verifier.name, holder.name));
+    let mut remedies = Vec::new();
+    for refusal in of_its_certificate.into_iter().chain(by_its_files) {
+        let Refusal { verifier, holder, reason, .. } = refusal;
+        details.push(format!("{} refuses the peer certificate of {}: {reason}", verifier.name, holder.name));
+        facts.push(format!("{} refuses {}: {reason}", verifier.name, holder.name));
+        remedies.push(remedy(refusal, &all));
     }
     if facts.is_empty() {
         return None;
     }
 
-    let files = member.report.as_ref().map(|report| peer_files(&report.certificates)).unwrap_or_default();
-    let files = if files.is_empty() { "its peer TLS files".to_owned() } else { files.join(" and ") };
-    let advice = format!(
-        "restart no member yet; on {}, compare {files} with the files of the other members, and add the missing CA or \
-         replace the certificate",
-        member.name
-    );
-    let text = format!("is connected to its peers, but new connections fail: {}", facts.join("; "));
+    let text = format!("is still connected to its peers, but new connections fail: {}", details.join("; "));
+    let advice = format!("restart no member yet; {}", remedies.join(", and "));
     let facts: Vec<&str> = facts.iter().map(String::as_str).collect();
     let found = problem(Critical, ProblemCode::CertificateRefused, text, &advice);
     Some(found.summary("a peer certificate is refused, so a restart is unsafe", &facts, advice))
+}
+
+/// Says which file to change. If both sides fail with equally many members, either side's file may be the wrong one.
+fn remedy(refusal: &Refusal<'_>, all: &[Refusal<'_>]) -> String {
+    let Refusal { verifier, holder, is_first_hand, .. } = refusal;
+    let ca_file = peer_file(verifier, |role| role.is_ca()).unwrap_or("the peer CA file");
+    let certificate = peer_file(holder, |role| !role.is_ca()).unwrap_or("the peer certificate");
+    let correct_ca = format!("correct {ca_file} on {}", verifier.name);
+    let replace = format!("replace {certificate} on {}", holder.name);
+
+    let change = match compare_sides(refusal, all) {
+        Ordering::Greater => correct_ca,
+        Ordering::Less => replace,
+        Ordering::Equal => format!("either {correct_ca}, or {replace}"),
+    };
+    if *is_first_hand { change } else { format!("{change} (the log of {} has the reason)", verifier.name) }
+}
+
+/// Returns the file of a certificate that a member's peer port uses, if exactly one has the wanted role. A member may
+/// have a second certificate for outgoing connections, and a refusal does not say which of the two it concerns.
+fn peer_file(member: &MemberStatus, is_wanted: impl Fn(&CertificateRole<'_>) -> bool) -> Option<&str> {
+    let mut files = Vec::new();
+    for certificate in &member.report.as_ref()?.certificates {
+        let Some(role) = CertificateRole::parse(&certificate.role) else { continue };
+        if role.port == "peer port" && is_wanted(&role) && !certificate.file.is_empty() {
+            files.push(certificate.file.as_str());
+        }
+    }
+    if let [file] = files[..] { Some(file) } else { None }
 }
 
 /// Returns the refusals in all reports. Those about a member that has since been removed are left out.
@@ -67,11 +97,12 @@ fn refusals_in(status: &ClusterStatusResponse) -> Vec<Refusal<'_>> {
 
 /// Returns the side of a refusal that fails with more members. In a tie, that is the holder of the certificate.
 fn suspect<'a>(refusal: &Refusal<'a>, all: &[Refusal<'_>]) -> &'a MemberStatus {
-    if count_failing_peers(refusal.verifier, all) > count_failing_peers(refusal.holder, all) {
-        refusal.verifier
-    } else {
-        refusal.holder
-    }
+    if compare_sides(refusal, all) == Ordering::Greater { refusal.verifier } else { refusal.holder }
+}
+
+/// Compares the number of members with which the verifier fails to the number with which the holder fails.
+fn compare_sides(refusal: &Refusal<'_>, all: &[Refusal<'_>]) -> Ordering {
+    count_failing_peers(refusal.verifier, all).cmp(&count_failing_peers(refusal.holder, all))
 }
 
 /// Counts the members that refuse this one, or that it refuses.
@@ -93,8 +124,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the members that have the problem, each with its facts. `refuses(verifier, holder)` describes the files.
-    fn check(count: u64, refuses: impl Fn(u64, u64) -> bool) -> Vec<(u64, Vec<String>)> {
+    /// `refuses(verifier, holder)` describes the files of the members.
+    fn status_of(count: u64, refuses: impl Fn(u64, u64) -> bool) -> ClusterStatusResponse {
         let mut status = ClusterStatusResponse::default();
         for caller in 1..=count {
             let mut report = MemberReport::default();
@@ -110,7 +141,13 @@ mod tests {
             let name = format!("n{caller}");
             status.members.push(MemberStatus { id: caller, name, report: Some(report), ..MemberStatus::default() });
         }
-        status.members.iter().filter_map(|member| Some((member.id, find(&status, member)?.facts))).collect()
+        status
+    }
+
+    /// Returns the members that have the problem.
+    fn check(count: u64, refuses: impl Fn(u64, u64) -> bool) -> Vec<(u64, Problem)> {
+        let status = status_of(count, refuses);
+        status.members.iter().filter_map(|member| Some((member.id, find(&status, member)?))).collect()
     }
 
     fn suspects(count: u64, refuses: impl Fn(u64, u64) -> bool) -> Vec<u64> {
@@ -129,9 +166,30 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_comes_from_the_member_that_refuses() {
-        let fact = "n2 refuses the peer certificate of n1: unknown issuer".to_owned();
-        assert_eq!(check(3, |_, holder| holder == 1), [(1, vec![fact.clone()])]);
-        assert_eq!(check(3, |verifier, _| verifier == 2), [(2, vec![fact])]);
+    fn the_advice_names_both_sides_unless_one_fails_with_more_members() {
+        let advice = |refuses: fn(u64, u64) -> bool| {
+            let [(_, found)] = &check(3, refuses)[..] else { panic!("there must be one problem") };
+            found.advice.strip_prefix("restart no member yet; ").unwrap().to_owned()
+        };
+        assert_eq!(advice(|_, holder| holder == 1), "replace the peer certificate on n1");
+        assert_eq!(advice(|verifier, _| verifier == 3), "correct the peer CA file on n3");
+        assert_eq!(
+            advice(|verifier, holder| (verifier, holder) == (3, 1)),
+            "either correct the peer CA file on n3, or replace the peer certificate on n1"
+        );
+    }
+
+    #[test]
+    fn the_reason_comes_from_the_member_that_refuses_or_else_from_its_log() {
+        let mut status = status_of(2, |_, holder| holder == 1);
+        let found = find(&status, &status.members[0]).unwrap();
+        assert_eq!(found.facts, ["n2 refuses n1: unknown issuer"]);
+        assert!(!found.advice.contains("log"), "{found:?}");
+
+        // A certificate without clientAuth is refused only when its holder dials.
+        status.members[1].report = Some(MemberReport::default());
+        let found = find(&status, &status.members[0]).unwrap();
+        assert_eq!(found.facts, ["n2 refuses n1: alert"]);
+        assert!(found.advice.ends_with("(the log of n2 has the reason)"), "{found:?}");
     }
 }

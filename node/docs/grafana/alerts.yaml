@@ -484,7 +484,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "New TLS connections between {{ $labels.instance }} and its peers are refused, so a restart would cut it off"
+          summary: "New TLS connections between {{ $labels.instance }} and a peer are refused, so restarting a member is unsafe"
           runbook_url: node/docs/troubleshooting.md#certificate-refused
       - alert: KuorumReloadFailed
         expr: kuorum_problem{code="reload-failed"} > 1

@@ -52,11 +52,22 @@ pub fn reported_problems(status: &ClusterStatusResponse) -> Vec<&Problem> {
     for problem in &status.problems {
         let is_of_cluster = problem.member.is_empty();
         let is_own = problem.member == own_name;
-        if is_of_cluster || is_own || (speaks_for_silent && is_silent(status, &problem.member)) {
+        let is_of_silent_peer = speaks_for_silent && is_silent(status, &problem.member);
+        if is_of_cluster || is_own || is_of_silent_peer || may_be_unknown_to_its_member(status, problem) {
             reported.push(problem);
         }
     }
     reported
+}
+
+/// Returns true for a problem that peers find, of a member whose build may be too old to report it.
+fn may_be_unknown_to_its_member(status: &ClusterStatusResponse, problem: &Problem) -> bool {
+    if ProblemCode::of(problem) != Some(ProblemCode::CertificateRefused) {
+        return false;
+    }
+    let own = status.members.iter().find(|member| member.id == status.member_id);
+    let other = status.members.iter().find(|member| member.name == problem.member);
+    own.zip(other).is_some_and(|(own, other)| own.commit != other.commit)
 }
 
 /// Returns the problems that are open after this status, given those that were open before it.
@@ -139,6 +150,13 @@ mod tests {
         let check = |answering| open_problems(&status(answering, &warnings), &BTreeSet::new());
         assert_eq!(check(2), open(&[("backup-old", "n1"), ("lag", "n1"), ("member-unreachable", "n3")]));
         assert_eq!(check(1), open(&[("backup-old", "n1"), ("lag", "n1")]));
+    }
+
+    #[test]
+    fn a_member_reports_the_refused_certificate_of_a_peer_with_another_build() {
+        let mut status = status(3, &[("certificate-refused", "n2"), ("certificate-refused", "n3"), ("lag", "n3")]);
+        status.members[2].commit = "older".to_owned();
+        assert_eq!(open_problems(&status, &BTreeSet::new()), open(&[("certificate-refused", "n3")]));
     }
 
     #[test]

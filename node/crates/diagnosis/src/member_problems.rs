@@ -277,7 +277,7 @@ fn find_blocked_peer_port(status: &ClusterStatusResponse, member: &MemberStatus)
          manual"
     );
     let fact = format!("{callers} can't connect: {error}");
-    let fix = "check the firewall, and the member's --listen-peer-urls";
+    let fix = format!("check the firewall, and the member's --listen-peer-urls{}", and_peer_certificates(status));
     Some(problem(Warning, ProblemCode::PeerBlocked, text, advice).summary("the peer port is blocked", &[&fact], fix))
 }
 

@@ -330,9 +330,10 @@ mod tests {
                 report.uptime_ms = CONNECT_MS_MAX;
                 report.unconnected = vec![1];
                 report.serves_reads = false;
+                report.blocked_peers.push(kuorum_proto::kuorum::v1::BlockedPeer { id: 3, error: "reset".to_owned() });
                 fixes.extend(find(status, "", &[]).into_iter().map(|problem| problem.fix));
             });
-            assert_eq!(fixes.len(), 2, "{fixes:?}");
+            assert_eq!(fixes.len(), 3, "{fixes:?}");
             assert!(fixes.iter().all(|fix| fix.contains("peer certificate") == is_named), "{fixes:?}");
         }
     }
